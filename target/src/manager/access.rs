@@ -10,12 +10,12 @@ use self::model::{
     AccessChanged, AccessQuery, Account, ChangeAccess, Initiator, LoginQuery, MappedLun, TargetLogin,
 };
 use super::changes::{BeginChangeError, Scope};
+use super::connections::all_ended;
 use super::gateway::rbd::check_group_logins;
 use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed, secret_file};
 use super::save::Saving;
 use super::state::Manager;
-use super::targets::all_ended;
 use crate::iscsi::access::{Entry, Grant, Others, ReadOnly, Selector};
 use crate::iscsi::config::LunMap;
 use crate::iscsi::sources::Sources;

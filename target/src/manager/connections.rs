@@ -3,9 +3,11 @@
 use lunkeep_common::name::{Cid, Tsih};
 use serde::{Deserialize, Serialize};
 
+use super::model;
 use super::model::Nothing;
 use super::refusal::ApiError;
 use super::state::Manager;
+use crate::server::LoggedOut;
 
 /// The connections that are logged in.
 #[derive(Default, Serialize, Deserialize)]
@@ -82,4 +84,22 @@ impl Manager {
             }
         }
     }
+}
+
+/// Converts a logout result to an API response, for a request that must close all affected sessions.
+///
+/// # Errors
+/// Fails if sessions remain: their I/O in flight can still reach a medium.
+pub(crate) fn all_ended(ended: LoggedOut) -> Result<model::SessionsEnded, ApiError> {
+    match ended.remaining {
+        0 => Ok(sessions_ended(ended)),
+        remaining => {
+            Err(ApiError::failed(format!("{remaining} sessions have not ended: they are waiting for I/O")))
+        }
+    }
+}
+
+pub(crate) fn sessions_ended(ended: LoggedOut) -> model::SessionsEnded {
+    let LoggedOut { obeyed, dropped, remaining } = ended;
+    model::SessionsEnded { obeyed, dropped, remaining }
 }

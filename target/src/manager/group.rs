@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::connections::all_ended;
 use super::gateway::config_store::{refuse_no_targets, require_configured, settings_of, stored_of};
 use super::gateway::renames;
 use super::gateway::rollout::Rollout;
@@ -21,7 +22,6 @@ use super::reload::ReloadError;
 use super::requests::absolute;
 use super::state::Manager;
 use super::sync::lock;
-use super::targets::all_ended;
 use super::{changes, model};
 use crate::gateway::group::{GroupStore, Head, Report};
 use crate::gateway::{GatewayError, GatewayLun, LunStatus};

@@ -21,13 +21,13 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::escape;
 
 use super::changes::{self, BeginChangeError, Scope};
+use super::connections::all_ended;
 use super::gateway::renames;
 use super::gateway::rollout::Rollout;
 use super::inventory::ServedTarget;
 use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
-use super::targets::all_ended;
 use super::temporary;
 use crate::server::SessionPolicy;
 use crate::settings::access::AccessRules;

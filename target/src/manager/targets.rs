@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 
 use super::changes::{Change, Scope};
+use super::connections::{all_ended, sessions_ended};
 use super::gateway::known;
 use super::inventory::{DiskId, ServedTarget};
 use super::model;
@@ -17,7 +18,7 @@ use super::temporary::{self, Part, source_of};
 use crate::iscsi::sources::Sources;
 use crate::iscsi::target::TargetSetup;
 use crate::server::config::PortalGroups;
-use crate::server::{ChangeError, LoggedOut, RemovedTarget};
+use crate::server::{ChangeError, RemovedTarget};
 use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
 use crate::settings::model::{RULE_FLAGS, ServeSpec, needs_rule};
@@ -231,22 +232,4 @@ impl Manager {
         }
         added
     }
-}
-
-/// Converts a logout result to an API response, for a request that must close all affected sessions.
-///
-/// # Errors
-/// Fails if sessions remain: their I/O in flight can still reach a medium.
-pub(crate) fn all_ended(ended: LoggedOut) -> Result<model::SessionsEnded, ApiError> {
-    match ended.remaining {
-        0 => Ok(sessions_ended(ended)),
-        remaining => {
-            Err(ApiError::failed(format!("{remaining} sessions have not ended: they are waiting for I/O")))
-        }
-    }
-}
-
-pub(crate) fn sessions_ended(ended: LoggedOut) -> model::SessionsEnded {
-    let LoggedOut { obeyed, dropped, remaining } = ended;
-    model::SessionsEnded { obeyed, dropped, remaining }
 }

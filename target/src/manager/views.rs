@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::persistent::ReservationType;
 
+use super::connections::sessions_ended;
 use super::gateway::rbd::confirm_reservations;
 use super::gateway::status::LunGateway;
 use super::health::{self, LunHealth};
@@ -13,7 +14,6 @@ use super::io::{LunIoStatus, Memory};
 use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
-use super::targets::sessions_ended;
 use super::temporary;
 use crate::device::reservation::{Holder, Record, Reservation};
 use crate::device::{DeviceType, Nexus};
