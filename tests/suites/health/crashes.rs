@@ -207,7 +207,8 @@ fn kill_is_a_pause_on_a_device() {
 fn write_is_flushed_if_its_initiator_cannot_be_recorded() {
     let folder = Folder::new();
     let Some(state) = Mount::ext4(&folder, &folder.name("state.ext4")) else { return };
-    let Some(mut host) = TargetHost::new(PROGRAMS, "127.0.0.1:0", &["--state", state.path()]) else { return };
+    let Some(mut host) = TargetHost::new(PROGRAMS, "127.0.0.1:0", &[]) else { return };
+    std::os::unix::fs::symlink(state.path(), host.name("disk.raw.lunkeep")).unwrap();
     host.serve(DISK);
     let frozen = state.freeze();
     let mut peer = reconnect(host.target());
