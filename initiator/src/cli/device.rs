@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use lunkeep_common::name::{InitiatorPort, IscsiName};
-use lunkeep_common::scsi::Lun;
 use lunkeep_common::scsi::persistent::Key;
+use lunkeep_common::scsi::{Asc, Lun};
 use serde::Serialize;
+use tokio::sync::broadcast::{self, error::TryRecvError};
 
 use super::connection::ConnectionArguments;
 use super::failure::{Exit, Failure};
@@ -18,7 +19,7 @@ use super::url::{self, Url};
 use crate::api::login;
 use crate::api::plain::PlainError;
 use crate::block::multipath::{Multipath, MultipathError, MultipathSettings, PathInfo, Policy};
-use crate::block::{self, BlockDevice, OpenError};
+use crate::block::{self, BlockDevice, Event, OpenError};
 use crate::cli::argument::RedactingParser;
 use crate::cluster::claim::driver::registered_by_claims;
 
@@ -56,6 +57,29 @@ pub(super) struct Opened {
     /// The initiator port, if there is a single session and its ISID was not selected with `--slot`.
     port: Option<InitiatorPort>,
     target: IscsiName,
+}
+
+/// Notices that a LUN is reverted or replaced during a transfer. No request fails for that, not even a flush.
+pub(super) struct ContentWatch(broadcast::Receiver<Event>);
+
+impl ContentWatch {
+    pub(super) fn of(device: &dyn BlockDevice) -> Self {
+        Self(device.events())
+    }
+
+    pub(super) fn check(&mut self) -> Result<(), Failure> {
+        loop {
+            match self.0.try_recv() {
+                Ok(Event::WriteLost { sense }) if sense.asc == Asc::MEDIUM_MAY_HAVE_CHANGED => {
+                    let message =
+                        "the LUN was reverted or replaced during the transfer; run the command again".into();
+                    return Err(Failure { exit: Exit::Lost, message });
+                }
+                Ok(_) | Err(TryRecvError::Lagged(_)) => {}
+                Err(TryRecvError::Empty | TryRecvError::Closed) => return Ok(()),
+            }
+        }
+    }
 }
 
 /// A path's status in command output.

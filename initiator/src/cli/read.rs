@@ -53,12 +53,14 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
         if to_stdout { output::bytes().map(OutputFile::from) } else { OutputFile::create(&arguments.output) };
     let mut sink = sink.map_err(local)?;
 
+    let mut content = device::ContentWatch::of(&*opened.device);
     copy(&*opened.device, range.clone(), |data| match sink.file().write_all(data) {
         Ok(()) => Ok(ControlFlow::Continue(())),
         Err(error) if to_stdout && output::reader_left(&error) => Ok(ControlFlow::Break(())),
         Err(error) => Err(local(error)),
     })
     .await?;
+    content.check()?;
     sink.commit().map_err(local)?;
     opened.close().await;
     if connection.json {

@@ -50,6 +50,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let Arguments { url, connection, paths, .. } = arguments;
     let opened = device::open(url, &paths.paths, connection, paths).await?;
     let device = &opened.device;
+    let mut content = device::ContentWatch::of(&**device);
     let geometry = device.geometry();
     // If the length is known, validate it before writing anything.
     check(&name, &geometry, arguments.offset, len.unwrap_or(0))?;
@@ -80,6 +81,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     while finish_one(&mut writes, &bar).await? {}
     bar.finish_and_clear();
     device.submit(Io::Flush).await.map_err(|error| Failure::from(error).or_repeat())?;
+    content.check()?;
     opened.close().await;
     if connection.json {
         output::json(

@@ -307,7 +307,7 @@ fn interrupted_copy_resumes_at_checkpoint() {
     assert_eq!(refused.code(), Some(2), "{refused}");
     assert!(refused.stderr.contains("another copy"), "{refused}");
     let before = relay.passed();
-    let told = setup.copy(&[&setup.source, &url, "--resume", &state]);
+    let told = setup.copy(&[&setup.source, &url, "--resume", &state, "--assume-unchanged"]);
     assert_eq!(told["resumed_at"], 64 << 20, "{told:#}");
     assert!(relay.passed() - before < 16 << 20, "the copy restarted from the beginning");
     assert!(!Path::new(&state).exists());

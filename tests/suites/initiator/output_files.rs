@@ -1,8 +1,9 @@
 //! `copy` and `read` replace a file only when they succeed.
 
 use std::fs::{self, File, Permissions};
+use std::io::Read as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, chown, symlink};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use lunkeep_tests::content::assert_same;
 use lunkeep_tests::mount::Mount;
@@ -215,4 +216,44 @@ fn command_that_loses_its_target_says_to_run_it_again() {
         let error = running.join().unwrap().expect_failure();
         assert!(error.contains("run the command again"), "{error}");
     }
+}
+
+#[test]
+fn transfer_fails_if_the_lun_is_reverted_meanwhile() {
+    let folder = Folder::new();
+    let target = Target::serve(programs!(), ["--disk", &format!("{},size=256M", folder.name("disk.vhdx"))]);
+    programs!().ctl(&target, &["snapshot", "create", "empty"]);
+    let mut command = Command::new(programs!().initiator);
+    command.args(["read", &target.url(0), "-o", "-", "--state", &folder.name("state")]);
+    let mut reader = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    reader.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    programs!().ctl(&target, &["snapshot", "revert", "empty"]);
+    std::io::copy(reader.stdout.as_mut().unwrap(), &mut std::io::sink()).unwrap();
+    let output = reader.wait_with_output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(6) && error.contains("reverted or replaced"), "{error}");
+}
+
+#[test]
+fn resumed_copy_restores_what_its_destination_has_lost() {
+    let setup = Setup::new(66);
+    setup.run("copy saved").expect_success();
+    let mut copy = Command::new(programs!().initiator);
+    copy.args([
+        "copy",
+        "saved",
+        &setup.target.url(0),
+        "--resume",
+        "checkpoint",
+        "--state",
+        &setup.folder.name("state"),
+    ]);
+    copy.current_dir(setup.out.path());
+    setup.fault("error 3/0c/00 --operation write --blocks 133120");
+    run(&mut copy, TIMEOUT).expect_failure();
+    setup.fault("remove");
+    setup.run(&format!("write -i {}", setup.folder.write("new", [7; 512]).display())).expect_success();
+    let resumed = run(&mut copy, TIMEOUT);
+    assert!(resumed.success() && resumed.stderr.contains("resuming at byte 67108864"), "{resumed}");
+    setup.assert_saved("saved");
 }

@@ -22,6 +22,7 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::TryRecvError;
 
 use super::connection::ConnectionArguments;
+use super::device::ContentWatch;
 use super::device::{self, Opened, PathArguments};
 use super::failure::{Exit, Failure};
 use super::url::{self, Url};
@@ -69,7 +70,7 @@ pub(super) struct Arguments {
     /// complete. Until then, a destination file is named DESTINATION.lunkeep-partial.
     #[arg(long, value_name = "FILE")]
     resume: Option<PathBuf>,
-    /// With --resume, do not compare the part that was already copied with a source LUN. Safe only if
+    /// With --resume, do not compare the part that was already copied to or from a LUN. Safe only if
     /// nothing has written to that LUN in between.
     #[arg(long, requires = "resume")]
     assume_unchanged: bool,
@@ -182,11 +183,13 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let mut copy = Copy { ends, part, offload, checkpoint, counts: ByteCounts::default() };
     let resumed = copy.checkpoint.as_ref().map_or(0, Checkpoint::flushed);
     // The checkpoint shows whether a source file has changed, but nothing shows that for a LUN.
-    let trusted = if source_file.is_some() || arguments.assume_unchanged { resumed } else { 0 };
+    let trusted =
+        if source_file.is_some() && file.is_some() || arguments.assume_unchanged { resumed } else { 0 };
     if resumed > 0 {
         let compared = if trusted == 0 { ", after comparing the part before it" } else { "" };
         output::note(format_args!("resuming at byte {resumed}{compared}"));
     }
+    let mut contents = [&source, &destination].map(|end| ContentWatch::of(&**end.device()));
     let copied = copy.run(arguments.offload, arguments.verify, trusted).await;
     let checked = copy.check(source_file.as_ref());
     let offloaded = copied.map_err(Failure::or_repeat).map_err(|failure| match &file {
@@ -194,6 +197,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
         None => failure,
     })?;
     checked?;
+    contents.iter_mut().try_for_each(ContentWatch::check)?;
     file.as_mut().map_or(Ok(()), DestinationFile::commit)?;
     copy.delete_checkpoint()?;
     let counts = copy.counts;

@@ -54,7 +54,9 @@ pub enum ChangeRefusal {
     #[error("an initiator prevents the removal of its medium; use --force, or have the initiator allow it")]
     Prevented,
     /// The LUN is reserved.
-    #[error("an initiator has it reserved; use --force, or have the initiator release it")]
+    #[error(
+        "an initiator has it reserved; use --force, or have the initiator release it, as `lunkeep-initiator claim --release` does"
+    )]
     Reserved,
 }
 

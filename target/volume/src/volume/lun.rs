@@ -28,7 +28,7 @@ use crate::settings::lun::LunSettings;
 use crate::settings::paths::{absolute, is_rbd};
 use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec, Serial};
 use crate::store::lun_folder::{beside, is_same};
-use crate::store::{LunFolder, Naa, PortNumbers};
+use crate::store::{LunFolder, Naa, PortNumbers, stat};
 
 /// Targets with open disks.
 #[derive(Debug)]
@@ -314,6 +314,10 @@ impl PreparedLun {
             (image.file.take(), image.spec.path.clone())
         };
         if let Some(file) = file.filter(|file| !file.is_at(&path) && !self.disk.geometry().read_only) {
+            // Storage that has failed hides the file too.
+            if stat::metadata(&path).is_err() {
+                return Ok(closed?);
+            }
             let Some(moved) = file.current_path() else { return Err(CloseError::Gone) };
             tracing::warn!(
                 "{} was moved to {} with its data; move it back, or serve it from there",
