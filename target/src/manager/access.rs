@@ -258,7 +258,7 @@ impl Manager {
             let selector = selector(entry.name.as_deref(), &entry.from)?;
             let is_gone = match request.force {
                 true => new.entries.remove(&selector).map(|_| true),
-                false => new.revoke(&selector),
+                false => new.revoke_all(&selector),
             };
             if !is_gone.ok_or_else(|| ApiError::absent(format!("there is no entry for {selector}")))? {
                 notes.push(format!(
@@ -281,6 +281,9 @@ impl Manager {
                 return Err(ApiError::conflict(format!(
                     "the entry for {selector} would lose its {what}; repeat those options, or use --force"
                 )));
+            }
+            if !old.entries.contains_key(&selector) {
+                notes.extend(check_related(&new, &selector, &entry, request.force)?);
             }
             new.insert(selector, entry).map_err(ApiError::conflict)?;
         }
@@ -341,6 +344,31 @@ impl Manager {
         self.saved(saving, false, &edit, self.set_target(&name, spec, SessionPolicy::Keep)).await?;
         self.show_login(LoginQuery { target: Some(name.to_string()) }).await
     }
+}
+
+/// Refuses a new `entry` that would bypass what restricts the same initiator in other entries. Returns notes
+/// on those with its name.
+fn check_related(
+    rules: &AccessRules,
+    selector: &Selector,
+    entry: &Entry<Authentication>,
+    force: bool,
+) -> Result<Vec<String>, ApiError> {
+    let mut notes = Vec::new();
+    for (other, theirs) in rules.related(selector) {
+        let is_namesake = other.name.is_some();
+        // A named host may well get more LUNs than its network.
+        let dropped = dropped_restriction(theirs, entry)
+            .filter(|_| is_namesake || theirs.authentication.is_some() && entry.authentication.is_none());
+        let is_untied = is_namesake && selector.from.is_empty();
+        if let Some(what) = dropped.or(is_untied.then_some("addresses")).filter(|_| !force) {
+            return Err(ApiError::conflict(format!(
+                "the new entry lacks the {what} of the entry for {other}; repeat those options, or use --force"
+            )));
+        }
+        notes.extend(is_namesake.then(|| format!("the entry for {other} stays in force too")));
+    }
+    Ok(notes)
 }
 
 /// Names the first kind of restriction that the entry `old` has and its replacement `new` lacks.

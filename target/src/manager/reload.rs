@@ -143,6 +143,7 @@ impl Manager {
         if request.check {
             return Ok(report);
         }
+        self.keep_closed(&old).await?;
         if group.is_none() && self.rollout.as_ref().is_some_and(Rollout::is_behind) {
             let note = "the group's configuration is not fully applied here; see `ctl group show`";
             report.notes.push(note.into());

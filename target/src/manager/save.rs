@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use lunkeep_common::name::IscsiName;
 use serde::{Deserialize, Serialize};
 
 use self::file::{Edit, FileWriter, SaveError};
@@ -19,8 +20,10 @@ use super::state::Manager;
 use super::sync::lock;
 use super::temporary::{Part, merge, origin, served};
 use crate::gateway::group::GroupStore;
+use crate::iscsi::access::Others;
 use crate::settings::config::edit::Editor;
 use crate::settings::group::Stored;
+use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::paths::absolute;
 use crate::settings::spec::LunAddress;
 
@@ -109,7 +112,7 @@ impl Manager {
             let Err(cause) = self.write(file, edit).await else { return applied };
             let failure = applied.err().map(|failure| failure.reason + "; ").unwrap_or_default();
             return Err(ApiError::failed(format!(
-                "{failure}the restriction is in force, but a restart would lift it: {cause}. Fix that, and run `ctl save`"
+                "{failure}the restriction is in force, but a restart would lift it: {cause}. Fix that, and repeat the command"
             )));
         }
         let refused =
@@ -134,6 +137,30 @@ impl Manager {
                 Err(ApiError::failed(format!("{}; a restart would make the change: {cause}", failure.reason)))
             }
         }
+    }
+
+    /// Writes `others = "deny"` for the targets whose last entry an edit of the file has deleted, because a
+    /// reload keeps them closed, and a restart must too.
+    pub(super) async fn keep_closed(&self, old: &ServeSpec) -> Result<(), ApiError> {
+        let new = self.configuration.current();
+        let had_entries =
+            |name: &&IscsiName| old.target(name).is_some_and(|it| !it.access.entries.is_empty());
+        let unset =
+            new.targets.iter().filter(|it| it.access.entries.is_empty() && it.access.others == Others::Unset);
+        let names: Vec<_> = unset.filter_map(|it| it.name.as_ref()).filter(had_entries).collect();
+        if names.is_empty() || !self.writes_file(&Saving::new(None)) {
+            return Ok(());
+        }
+        let edit = |spec: &mut ServeSpec| {
+            let is_meant = |it: &&mut TargetSpec| it.name.as_ref().is_some_and(|name| names.contains(&name));
+            spec.targets.iter_mut().filter(is_meant).for_each(|it| it.access.others = Others::Deny);
+        };
+        self.write(self.file()?, &edit).await.map_err(|cause| {
+            ApiError::failed(format!(
+                "{} has lost its last entry and is closed, but a restart would open it: {cause}. Add `others = \"deny\"`",
+                names[0]
+            ))
+        })
     }
 
     fn file(&self) -> Result<&Path, ApiError> {

@@ -88,6 +88,49 @@ fn write(peer: &mut Peer, lun: u8) -> Option<(u8, u8, u8)> {
 }
 
 #[test]
+fn revocation_holds_whichever_rule_admits_the_host() {
+    let tied = format!("initiator = [{{ name = '{A}', from = ['127.0.0.2'] }}, {{ name = '{B}' }}]");
+    for rules in ["allow_from = ['127.0.0.0/8']", "initiator = [{ from = ['127.0.0.0/8'] }]", &tied] {
+        let served = serve(rules, &[]);
+        let writes = |served: &Served, name| {
+            login(served, name, 2).is_ok_and(|mut peer| write(&mut peer, 0).is_none())
+        };
+        assert!(writes(&served, A), "{rules}");
+        served.ctl(&format!("access revoke {A}"));
+        let served = assert_saved(served);
+        assert_eq!([A, B].map(|name| writes(&served, name)), [false, true], "{rules}");
+        served.target.stop();
+    }
+}
+
+#[test]
+fn new_entry_does_not_bypass_the_restrictions_of_another() {
+    let served =
+        serve(&format!("initiator = [{{ name = '{A}', from = ['127.0.0.2'], read_only = true }}]"), &[]);
+    assert!(served.refused(&format!("access allow {A} --from 127.0.0.3")).contains("write protection"));
+    assert!(served.refused(&format!("access allow {A} --read-only")).contains("addresses"));
+    served.ctl(&format!("access allow {A} --from 127.0.0.3 --read-only"));
+    let secret = served.folder.write("network.secret", "twelve-bytes");
+    served
+        .ctl(&format!("access allow --from 127.0.0.4 --chap-user a --chap-secret-file {}", secret.display()));
+    assert!(served.refused(&format!("access allow {B} --lun 0")).contains("CHAP users"));
+    served.ctl(&format!("access allow {B} --force"));
+    served.target.stop();
+}
+
+#[test]
+fn target_stays_closed_after_its_last_entry_is_deleted_from_the_file() {
+    let entry = format!("initiator = [{{ name = '{A}' }}]");
+    let served = serve(&format!("allow_from = ['127.0.0.0/8']\n{entry}"), &[]);
+    let text = std::fs::read_to_string(served.folder.file("lab.toml")).unwrap();
+    served.folder.write("lab.toml", text.replace(&entry, ""));
+    served.ctl("reload");
+    let served = assert_saved(served);
+    assert_eq!(login(&served, B, 2).err(), FORBIDDEN);
+    served.target.stop();
+}
+
+#[test]
 fn login_is_allowed_by_name_or_by_address() {
     let served = serve("others = 'deny'", &[]);
     assert_eq!(login(&served, A, 2).err(), FORBIDDEN);
@@ -108,7 +151,7 @@ fn login_is_allowed_by_name_or_by_address() {
     );
     served.ctl("access from --any");
     served.ctl(&format!("access revoke {A} --force"));
-    assert!(served.refused(&format!("access revoke {A}")).contains("no entry"));
+    assert!(served.refused(&format!("access revoke {A} --force")).contains("no entry"));
     served.ctl("access revoke --from 127.0.0.3 --save");
     let served = assert_saved(served);
     assert_eq!(admitted(&served), [false; 3], "the last entry is gone");

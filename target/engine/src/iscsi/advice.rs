@@ -35,7 +35,10 @@ pub(super) fn to_admit(
         let name = if name.trim_start_matches('\'').starts_with('-') { format!("-- {name}") } else { name };
         // A name that is tied to other addresses stays tied to addresses.
         let is_listed = rules.entries.keys().any(|selector| selector.name.as_ref() == Some(initiator));
-        steps.push(if is_listed { format!("allow --from {peer} {name}") } else { format!("allow {name}") });
+        let from = if is_listed { format!(" --from {peer}") } else { String::new() };
+        let has_chap = rules.entries.values().any(|entry| entry.authentication.is_some());
+        let chap = if has_chap { " --chap-user USER --chap-secret-file FILE" } else { "" };
+        steps.push(format!("allow{from}{chap} {name}"));
     }
     let command = |step: &String| format!("{ctl} access --target {} {step}", shell(target.as_str()));
     let commands: Vec<_> = steps.iter().map(command).collect();

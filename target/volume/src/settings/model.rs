@@ -110,7 +110,7 @@ pub const RULE_KEYS: &str = "add `initiator = [{ name = \"NAME\" }]`, `allow_fro
 /// The refusal of a target without an access rule on the network address `portal`.
 pub fn needs_rule(name: Option<&IscsiName>, portal: SocketAddr, advice: &str) -> String {
     let target = name.map_or_else(|| "the target".into(), |name| format!("target {name}"));
-    format!("{target} has no access rule, so no other host could log in at the portal {portal}\n{advice}")
+    format!("{target} has no access rule, so no other host could log in at the portal {portal}; {advice}")
 }
 
 impl ServeSpec {

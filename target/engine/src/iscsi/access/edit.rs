@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use lunkeep_common::scsi::Lun;
 
-use super::{Entry, Grant, Others, ReadOnly, Rules, Selector};
+use super::{Authenticates, Entry, Grant, Others, ReadOnly, Rules, Selector};
 use crate::iscsi::config::LunMap;
 
 impl<A: Default> Default for Rules<A> {
@@ -33,9 +33,17 @@ impl<A: Clone + PartialEq> Rules<A> {
         Ok(())
     }
 
+    /// The entries other than its own whose logins an entry for `selector` would take over, or that have its name.
+    pub fn related(&self, selector: &Selector) -> impl Iterator<Item = (&Selector, &Entry<A>)> {
+        self.entries.iter().filter(move |(other, _)| {
+            *other != selector
+                && (other.underlies(selector) || other.name.is_some() && other.name == selector.name)
+        })
+    }
+
     /// Takes all LUNs from the logins that `selector` has an entry for. If a less specific rule would then admit
     /// some of them, the entry stays, without a LUN. Returns whether it was removed, or `None` if there is none.
-    pub fn revoke(&mut self, selector: &Selector) -> Option<bool> {
+    fn revoke(&mut self, selector: &Selector) -> Option<bool> {
         let entry = self.entries.remove(selector)?;
         let is_last =
             self.others == Others::Deny && !self.entries.keys().any(|other| other.underlies(selector));
@@ -97,6 +105,26 @@ impl<A: Clone + PartialEq> Rules<A> {
             entries,
             others,
         }
+    }
+}
+
+impl<A: Clone + PartialEq + Authenticates> Rules<A> {
+    /// Revokes `selector` even if only a wider rule admits it, and a name at all of its addresses. Returns whether
+    /// no entry stays, or `None` if nothing admits it.
+    pub fn revoke_all(&mut self, selector: &Selector) -> Option<bool> {
+        let is_covered = |other: &&Selector| selector.from.is_empty() && other.name == selector.name;
+        let mut selectors: BTreeSet<_> = self.entries.keys().filter(is_covered).cloned().collect();
+        let others = self.others_in_force();
+        let is_open = matches!(others, Others::Allow | Others::ReadOnly);
+        if !self.entries.contains_key(selector)
+            && (is_open || self.entries.keys().any(|other| other.underlies(selector)))
+        {
+            self.insert(selector.clone(), Entry { grant: Grant::FULL, authentication: None }).ok()?;
+            // The new entry must not close the target to others.
+            self.others = others;
+        }
+        selectors.insert(selector.clone());
+        selectors.iter().filter_map(|selector| self.revoke(selector)).reduce(|one, other| one && other)
     }
 }
 
