@@ -127,8 +127,7 @@ fn content_id_changes_when_image_is_reset_or_replaced() {
     target.stop();
     let target =
         Target::serve(PROGRAMS, ["--disk", &folder.name("disk.vhdx"), "--state", &folder.name("state")]);
-    check(&target, "state moved", false);
-    assert!(!folder.file("disk.vhdx.lunkeep/metadata.bin").exists());
+    check(&target, "start with a state directory", false);
     target.stop();
 }
 

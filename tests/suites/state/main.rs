@@ -263,6 +263,13 @@ mod elsewhere {
             "serve --disk box/a.img,ro; identify; stop; rm -r run; serve --disk box/a.img,ro; identified";
         state_of_a_mounted_file_was_not_durable: MOUNTED,
             "serve --state state --disk box/a.img; fence; stop; rm -r state index; reset: serve --state state --disk box/a.img; new";
+        retired_state_is_not_offered: MOUNTED,
+            "serve --state state --disk box/a.img; fence; stop; umount box/a.img; mv a.img box; serve --state state --disk box/a.img;
+             fenced; stop; mv box host; mkdir box; bind host/a.img box/a.img; refused: serve --state state --disk box/a.img;
+             said out of reach";
+        image_takes_the_name_of_a_deleted_one: NONE,
+            "ext4 mnt; truncate -s 8M mnt/a.img mnt/b.img; chattr +i mnt; serve --state state --disk mnt/a.img --disk mnt/b.img;
+             fence 1; stop; chattr -i mnt; mv mnt/b.img mnt/a.img; chattr +i mnt; move: serve --state state --disk mnt/a.img; fenced";
         directory_becomes_writable: IMMUTABLE,
             "serve --state state --disk mnt/a.img; fenced; stop; rm -r state; serve --disk mnt/a.img; fenced";
         directory_becomes_writable_and_the_flag_is_dropped: IMMUTABLE, "move: serve --disk mnt/a.img; fenced";
@@ -295,6 +302,9 @@ mod converted {
             "convert lab/a.vhdx b.img; state move lab/a.vhdx.lunkeep b.img; test ! -e old-*;
              state move lab/a.vhdx.lunkeep b.img; serve --disk b.img; fenced";
         output_replaces_the_input: LAB, "convert lab/a.vhdx b.vhdx; mv b.vhdx lab/a.vhdx; serve --disk lab/a.vhdx; fenced";
+        later_fences_of_the_output_stay: LAB,
+            "convert lab/a.vhdx b.img; convert --force lab/a.vhdx b.img; state reset b.img; serve --disk b.img; fence; stop;
+             reset: convert --force lab/a.vhdx b.img; serve --disk b.img; fenced";
         output_is_renamed: LAB, "convert lab/a.vhdx b.img; mv b.img c.img; move: serve --disk c.img; fenced";
         input_was_renamed: LAB, "mv lab/a.vhdx b.vhdx; convert b.vhdx c.img; serve --disk c.img; fenced";
         device: DEVICE, "convert -f raw $LOOP b.vhdx; serve --disk b.vhdx; fenced";
@@ -334,6 +344,10 @@ mod tgtd {
         copied_lab_with_a_disk_of_zeros: TGT,
             "truncate -s 0 lab/a; truncate -s 8M lab/a; tar -cf lab.tar lab; cp -r lab job; rm -r lab; tar -xf lab.tar;
              tgtd; lun 1 lab/a; said keeps its persistent reservations; lun 2 job/a; said keeps its persistent reservations";
+        disk_of_zeros_is_unpacked_or_moved: TGT,
+            "truncate -s 0 lab/a; truncate -s 8M lab/a; tar -cf lab.tar lab; tar -xf lab.tar;
+             tgtd; lun 1 lab/a; said keeps its persistent reservations; stop;
+             mkdir big; cp lab/a big; ln -sf ../big/a lab; tgtd; lun 1 lab/a; said keeps its persistent reservations";
         another_disk_takes_the_number: TGT, "cp lab/a b; tgtd; lun 1 b; new";
         swapped_numbers: TGT,
             "truncate -s 8M b; tgtd; lun 2 b; fence 2; stop; tgtd; lun 1 b; lun 2 lab/a; fenced 1; fenced 2";

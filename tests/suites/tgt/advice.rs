@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::foreign;
+use lunkeep_tests::process::{TIMEOUT, run};
 
 use super::front_end::node;
 use super::rig::Rig;

@@ -17,10 +17,11 @@ use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
 use crate::backend::file::{HostEnvironment, HostFile};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
+use crate::image::advice::shell;
 use crate::image::copy::{CopyError, Sink, copy_with};
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Environment, Format, Geometry, OpenErrorKind};
 use crate::settings::paths::real_name;
-use crate::store::lun_folder::transfer::copy_to;
+use crate::store::lun_folder::transfer::{copy_to, would_lift_fences};
 use crate::store::lun_folder::{Keep, StoredState, beside};
 use crate::store::replace::{file_at, leads_to};
 use crate::store::snapshots::refuse_deleted;
@@ -205,6 +206,14 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
         ));
     }
     let input = Input::open(args, Some(folder_of(&place)), stop)?;
+    if to.exists() && input.state.as_ref().is_some_and(|state| would_lift_fences(state, &real_name(to))) {
+        return Err(format!(
+            "{0} has other persistent reservations than {1}, which would replace them. To discard them, run `lunkeep-target image state reset {2}`",
+            to.display(),
+            args.input.display(),
+            shell(&to.to_string_lossy())
+        ));
+    }
     // Lock the file to be replaced: it must not be in use, even as the source. If the destination does not
     // exist now, a file created there during the conversion is never overwritten.
     let (existing, replaced) = if args.force && to.exists() {

@@ -17,16 +17,20 @@ use crate::store::claims::ImageId;
 use crate::store::lun_folder::StoredState;
 use crate::store::{AuditTrail, stat};
 
-/// Whether a new file of zeros has replaced the one at `path` that was served with `state`.
+/// Whether a new file of zeros has replaced the one at `path` that was served with `state`. A symbolic link
+/// there leads to where that file has been moved.
 pub(super) fn is_new_disk(path: &Path, state: &StoredState) -> io::Result<bool> {
     let served = ImageId { inode: state.identity.inode, born: state.identity.born };
-    Ok(path.is_file() && has_stayed(&state.folder) && !is_in_same_directory(path, served)? && is_blank(path)?)
+    Ok(path.symlink_metadata()?.is_file()
+        && has_stayed(&state.folder)
+        && !is_in_same_directory(path, served)?
+        && is_blank(path)?)
 }
 
-/// Whether the state directory is older than its last reservation change. Otherwise it was copied or unpacked,
+/// Whether the lock file of the state is older than its last reservation change. Otherwise it was copied or unpacked,
 /// presumably together with the file.
 fn has_stayed(folder: &Path) -> bool {
-    let created = folder.metadata().and_then(|it| it.created()).map(timestamp);
+    let created = folder.join("lock").metadata().and_then(|it| it.created()).map(timestamp);
     let last = AuditTrail::in_folder(folder).last(1).unwrap_or_default();
     created.is_ok_and(|created| last.iter().any(|entry| entry["time"].as_str() > Some(&created)))
 }

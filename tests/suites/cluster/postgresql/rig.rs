@@ -70,7 +70,8 @@ impl Rig {
         folder.write_cluster_secret();
         folder.write("cluster.toml", edit(config));
         create_database(&machines[0], &folder.name("disk.raw"));
-        let flags = ["--log", "warn", "--allow-faults", "--allow-anyone", "--iqn", "iqn.2026-11.org.example:cluster"];
+        let flags =
+            ["--log", "warn", "--allow-faults", "--allow-anyone", "--iqn", "iqn.2026-11.org.example:cluster"];
         let host = TargetHost::new(PROGRAMS, TARGET, &flags)?;
         let image = host.name("disk.raw");
         run(Command::new("cp").args(["--sparse=always", &folder.name("disk.raw"), &image]), TIMEOUT)

@@ -13,6 +13,7 @@ use crate::image::Access;
 use crate::store::error::StoreError;
 use crate::store::files::HostFiles;
 use crate::store::identity::LunIdentity;
+use crate::store::reservations;
 
 /// Moves the state in the directory `from` to `image`. If its former file still exists, that keeps a copy, so
 /// that it stays fenced. An interrupted transfer can be repeated.
@@ -58,6 +59,14 @@ pub fn transfer(
     }
     drop(locks);
     Ok((LunFolder::settle(location, image, Access::ReadWrite, random)?.begin()?, kept))
+}
+
+/// Whether a copy of `state` would replace registrations that `image` has got while it was served.
+pub fn would_lift_fences(state: &StoredState, image: &Path) -> bool {
+    let record = |state: &StoredState| std::fs::read(reservations::file_in(&state.folder)).ok();
+    StoredState::at(&beside(image)).is_some_and(|own| {
+        own.identity != state.identity && own.has_registrations() && record(&own) != record(state)
+    })
 }
 
 /// Gives a copy of `state` to the new file that is about to get the canonical path `image`.

@@ -69,10 +69,7 @@ pub(super) fn disk(path: &Path, location: &StateLocation, access: Access) -> Res
     let name = state_name(path);
     let trace = match &state {
         _ if access == Access::ReadOnly => None,
-        State::Stored(stored) if !stored.is_reader => {
-            warn_if_swapped(&name, stored);
-            None
-        }
+        State::Stored(stored) if !stored.is_reader => trace_of_swapped(&name, stored, location),
         State::None | State::Stored(_) => trace_of(&name, location),
         _ => None,
     };
@@ -121,6 +118,10 @@ fn follow_mark(name: &Path, mark: &Mark, location: &StateLocation) -> Option<Tra
     let mut states = places.filter_map(|place| StoredState::at(&place));
     let state = states.find(|it| it.identity.naa == mark.naa);
     let state = state.or_else(|| LunFolder::with_designator(location, mark.naa))?;
+    // What was set aside is older than the state that a container cannot see.
+    if stands_alone(name) && state.folder.file_name()?.to_string_lossy().starts_with("old-") {
+        return None;
+    }
     let original = Path::new(&state.identity.image);
     let is_copy = mark.is_copy && original.exists() && !is_same(original, name);
     Some(Trace::Marked { is_copy, has_registrations: state.has_registrations(), state: Box::new(state) })
@@ -137,18 +138,17 @@ fn dead_end(name: &Path, mark: &Mark) -> Option<Trace> {
     None
 }
 
-/// Warns if the file at `name` was last served with other state.
-fn warn_if_swapped(name: &Path, stored: &StoredState) {
-    if let Ok(Some(mark)) = mark::read(name)
-        && !mark.is_copy
-        && mark.naa != stored.identity.naa
-    {
-        tracing::warn!(
-            image = %name.display(),
-            "it was last served as {}, and takes over the identity and reservations in {}",
-            mark.path.display(), stored.folder.display()
-        );
-    }
+/// Warns if the file at `name` was last served with other state. State in `--state` stays behind when its image
+/// is deleted, so there the file's mark is followed too.
+fn trace_of_swapped(name: &Path, stored: &StoredState, location: &StateLocation) -> Option<Trace> {
+    let mark = mark::read(name).ok()?.filter(|mark| !mark.is_copy && mark.naa != stored.identity.naa)?;
+    tracing::warn!(
+        image = %name.display(),
+        "it was last served as {}, and takes over the identity and reservations in {}",
+        mark.path.display(), stored.folder.display()
+    );
+    let is_left_over = !is_same(&stored.folder, &beside(name));
+    is_left_over.then(|| trace_of(name, location))?.filter(|it| matches!(it, Trace::Marked { .. }))
 }
 
 /// Takes the locks through which the user's other servers see this identity, and reports a conflict.
