@@ -58,7 +58,7 @@ impl StateLocation {
         let home = self.home_of(&image.canonicalize().unwrap_or_else(|_| image.into()));
         own.iter().chain(&home).try_for_each(|folder| {
             let action =
-                if folder.exists() { "write to the state directory" } else { "create the state directory" };
+                if folder.is_dir() { "write to the state directory" } else { "create the state directory" };
             can_create(folder).map_err(|error| match StoreError::host(action, folder)(error) {
                 error if own.is_none() && !folder.exists() => StoreError::NoPlace(Box::new(error)),
                 error => error,
