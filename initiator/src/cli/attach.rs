@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,10 +33,10 @@ pub(super) struct Arguments {
     url: url::Url,
     /// Unix socket for the NBD server, created with mode 0600. Required without COMMAND; with COMMAND, the
     /// default is a temporary socket.
-    #[arg(long, value_name = "PATH", required_unless_present_any = ["command", "ublk"])]
+    #[arg(long, value_name = "PATH", required_unless_present = "command")]
     socket: Option<PathBuf>,
     /// Also export this LUN of the target, over the same session. The export name is the LUN number. May be repeated.
-    #[arg(long = "also-lun", alias = "also", value_name = "LUN", value_parser = number, conflicts_with = "paths")]
+    #[arg(long = "also-lun", value_name = "LUN", value_parser = number, conflicts_with = "paths")]
     also: Vec<Lun>,
     /// Reject all writes.
     #[arg(long)]
@@ -44,9 +44,6 @@ pub(super) struct Arguments {
     /// NBD export name. The LUN is also served as the default export (the empty name).
     #[arg(long, value_name = "NAME", default_value = "")]
     export: String,
-    /// Create a kernel block device (ublk) instead of a socket. Not supported yet.
-    #[arg(long)]
-    ublk: bool,
     #[command(flatten)]
     grace: GraceArguments,
     #[command(flatten)]
@@ -167,9 +164,6 @@ async fn open(arguments: &Arguments) -> Result<(Attached, Vec<Attached>), Failur
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    if arguments.ublk {
-        return Err(no_ublk());
-    }
     let mut signals = Signals::listen()?;
     let (place, socket) = Place::bind(arguments.socket.as_deref())?;
     let (first, more) = tokio::select! {
@@ -282,15 +276,6 @@ async fn end(all: impl Iterator<Item = Attached>, signals: &mut Signals) -> Resu
 fn second_signal_error() -> Failure {
     let message = "stopped by a second signal; unflushed writes may be lost".into();
     Failure { exit: Exit::Lost, message }
-}
-
-fn no_ublk() -> Failure {
-    let control = Path::new("/dev/ublk-control");
-    Failure::local(if control.exists() {
-        "ublk is not supported; use --socket, and nbd-client for a kernel block device"
-    } else {
-        "ublk is not supported, and this kernel has no /dev/ublk-control; use --socket"
-    })
 }
 
 /// Reports a LUN's event on standard error.

@@ -49,7 +49,7 @@ fn several_luns_share_one_nbd_socket_and_iscsi_session() {
     let folder = Folder::new();
     let disks = ["a.raw", "b.raw", "c.raw"].map(|name| format!("{},size={SIZE}", folder.name(name)));
     let target = Target::serve(programs!(), disks.iter().flat_map(|disk| ["--disk", disk]));
-    let attached = Attached::to(&folder, &target.url(0), &["--also", "1", "--also", "2"]);
+    let attached = Attached::to(&folder, &target.url(0), &["--also-lun", "1", "--also-lun", "2"]);
     let also = attached.document()["also"].as_array().unwrap().clone();
     assert_eq!([&also[0]["export"], &also[1]["export"]], ["1", "2"]);
     assert_ne!(also[0]["identity"], also[1]["identity"]);
@@ -64,11 +64,11 @@ fn several_luns_share_one_nbd_socket_and_iscsi_session() {
     attached.stop();
     let (url, socket, state) = (target.url(0), folder.name("nbd.sock"), folder.name("initiator"));
     for (flags, culprit) in [
-        (&["--also", "0"][..], "open over this session"),
-        (&["--also", "1", "--export", "1"], "duplicate export name"),
-        (&["--also", "1", "--path", &url], "--path"),
-        (&["--also", "16384"], "open over this session"),
-        (&["--also", "65536"], "65535"),
+        (&["--also-lun", "0"][..], "open over this session"),
+        (&["--also-lun", "1", "--export", "1"], "duplicate export name"),
+        (&["--also-lun", "1", "--path", &url], "--path"),
+        (&["--also-lun", "16384"], "open over this session"),
+        (&["--also-lun", "65536"], "65535"),
     ] {
         let all = [&["attach", &url, "--socket", &socket, "--state", &state][..], flags].concat();
         let refused = programs!().initiator(all);
@@ -144,7 +144,6 @@ fn attach_errors_name_the_cause() {
     let absent = url.replace("/0", "/7");
     for (arguments, code, culprit) in [
         (&[url.as_str(), "--socket", &file][..], 1, "not a socket"),
-        (&[&url, "--ublk"], 1, "ublk"),
         (&[&url], 2, "--socket"),
         (&[&absent, "--socket", &socket], 5, "LUN 7"),
         (&["iscsi://127.0.0.1:1/iqn.2026-11.org.example:a/0", "--socket", &socket], 3, "127.0.0.1:1"),

@@ -146,7 +146,8 @@ fn lock_holder_on_same_host_is_fenced_only_if_dead() {
     a.kill();
     b.kill();
     assert_eq!(write(&rig, &[]), Some(7));
-    let take = |name| run(&rig, &["lock", &url, name, "--patience", "0"], &["--wait", "2", "--", "true"]);
+    let take =
+        |name| run(&rig, &["lock", &url, name, "--holder-timeout", "0"], &["--wait", "2", "--", "true"]);
     take("b").expect_success();
     assert_eq!(take("c").code(), Some(11));
     c.signal(Signal::TERM);

@@ -273,7 +273,9 @@ fn claims_handle_800_registrations() {
         let register =
             ["pr", "register", &url, "--state", &state, "--aptpl", "--key", key].map(str::to_owned);
         let others = (1..100).map(|n| {
-            format!("--also=iqn.2026-11.org.example:killed-while-it-shared-{part}{n:02},i,0x800000000001")
+            format!(
+                "--also-port=iqn.2026-11.org.example:killed-while-it-shared-{part}{n:02},i,0x800000000001"
+            )
         });
         PROGRAMS.initiator(register.into_iter().chain(others)).expect_success();
     }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use lunkeep_common::scsi::persistent::Key;
 use lunkeep_initiator::block::io::{Cause, Io, IoError, Outcome};
+use lunkeep_initiator::cluster::claim::driver::wire::{self, RecordPlace};
 use lunkeep_initiator::cluster::claim::{
     ClaimKey, Command, CommandId, Event as ClaimEvent, EvictionProof, Evidence, Failure, Layout, Machine,
     Phase,
 };
-use lunkeep_initiator::cluster::claim_wire::{self, RecordPlace};
 use lunkeep_initiator::cluster::redirect::{Action, Continued, Owner, Refusal, RequestId, Route, RouteId};
 use lunkeep_initiator::iscsi::commands::{Operation, Write as WriteBlocks};
 use lunkeep_target::device::Completion;
@@ -491,7 +491,7 @@ impl World {
                 let blocks = DATA_BLOCKS + (1 << 20) / u64::from(BLOCK_LEN);
                 let lba = Layout::new(blocks, BLOCK_LEN).unwrap().record();
                 let record = RecordPlace { lba, block_len: BLOCK_LEN, force_unit_access: true };
-                let request = claim_wire::request(&command, record).unwrap();
+                let request = wire::request(&command, record).unwrap();
                 let ask = request
                     .map_or(SessionRequest::Reset, |request| SessionRequest::Command { request, epoch: 0 });
                 if let Some(tag) = self.san.ask(&mut self.sim, node, Purpose::Claim(id, command), ask) {
@@ -617,7 +617,7 @@ impl World {
         match (what, answer.map(completion)) {
             (Purpose::Claim(id, command), answer) => {
                 let answer = match answer {
-                    Some(completion) => claim_wire::answer(&command, completion),
+                    Some(completion) => wire::answer(&command, completion),
                     None => lunkeep_initiator::cluster::claim::Answer::Good,
                 };
                 self.nodes[node].machine.answer(id, answer);

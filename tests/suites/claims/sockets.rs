@@ -9,9 +9,9 @@ use lunkeep_common::scsi::Lun as LunNumber;
 use lunkeep_common::scsi::persistent::{Key, TransportId};
 use lunkeep_initiator::block::{BlockDevice, Cause, Io, IoError, LunConfig};
 use lunkeep_initiator::cluster::claim::{
-    ClaimKey, Event, EvictionProof, Evidence, Failure, KeyKind, Layout, Loss, Mode, NodeId, Phase, Successor,
+    ClaimError, ClaimKey, Claimed, ClaimedConfig, Event, EvictionProof, Evidence, Failure, KeyKind, Layout,
+    Loss, Mode, NodeId, Phase, Successor,
 };
-use lunkeep_initiator::cluster::claimed::{ClaimError, Claimed, ClaimedConfig};
 use lunkeep_initiator::cluster::lock::Bucket;
 use lunkeep_initiator::iscsi::engine::{Config, Identity, Initiator};
 use lunkeep_tests::liar::Liar;

@@ -25,7 +25,7 @@ fn read_benchmark_leaves_disk_unchanged() {
         let before = fs::read(remote.disk()).unwrap();
         for flags in [
             &["--pattern", "randread", "--sessions", "3", "--queue-depth", "4"][..],
-            &["--pattern", "seqread", "--block-size", "64K", "--digests"],
+            &["--pattern", "seqread", "--request-size", "64K", "--digests"],
         ] {
             let report =
                 json(&remote.run(&[&["bench", &remote.url][..], &BRIEF, flags].concat()).expect_success());
@@ -48,7 +48,7 @@ fn read_benchmark_leaves_disk_unchanged() {
 fn write_benchmark_is_refused_without_destructive_flag() {
     with_each_target(TargetMode::NoAuth, |remote| {
         let before = fs::read(remote.disk()).unwrap();
-        let load = ["--pattern", "mixed", "--read-share", "50", "--block-size", "8K", "--span", "1M"];
+        let load = ["--pattern", "mixed", "--read-share", "50", "--request-size", "8K", "--span", "1M"];
         let without = [&["bench", &remote.url][..], &BRIEF, &load].concat();
         let refused = remote.run(&without);
         assert_eq!(refused.code(), Some(2), "{refused}");

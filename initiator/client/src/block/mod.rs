@@ -45,10 +45,6 @@ pub use delivery::{IoGate, Limits, Policy, PolicyEvent, Reaction, ReconnectLimit
 #[doc(inline)]
 pub use io::{Cause, Event, Geometry, Io, IoError, Outcome};
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{IoGate as Leave, PolicyEvent as Occasion};
-
 /// The future of a request. Dropping it asks the provider to abort the request. The request's buffers stay
 /// allocated until the abort has finished.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Bytes, IoError>> + Send + 'static>>;

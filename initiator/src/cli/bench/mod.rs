@@ -50,7 +50,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
     read_share: Option<u8>,
     /// Bytes per command, a multiple of the LUN's block size; K, M, G and T are powers of 1024.
-    #[arg(long = "request-size", alias = "block-size", value_name = "BYTES", default_value = "4K", value_parser = size::parse)]
+    #[arg(long = "request-size", value_name = "BYTES", default_value = "4K", value_parser = size::parse)]
     block_size: u64,
     /// Commands in flight per session, 1 to 256.
     #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=TASKS_MAX as i64))]

@@ -63,7 +63,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "A-B", value_parser = span)]
     range: Option<Span>,
     /// Fence a holder that has not responded for this many seconds, and take its locks; 0: never.
-    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 10)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     holder_timeout: u64,
     /// Stop COMMAND if the target is unreachable, or this process is suspended, for this many seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = login::PATH_TIMEOUT, value_parser = clap::value_parser!(u64).range(1..=86400))]

@@ -80,7 +80,7 @@ struct Register {
     #[arg(long)]
     all_target_ports: bool,
     /// Also register this initiator port (SPEC_I_PT); may be repeated.
-    #[arg(long = "also-port", alias = "also", value_name = "NAME,i,0xISID", value_parser = values::transport_id, conflicts_with = "ignore")]
+    #[arg(long = "also-port", value_name = "NAME,i,0xISID", value_parser = values::transport_id, conflicts_with = "ignore")]
     also: Vec<TransportId>,
 }
 

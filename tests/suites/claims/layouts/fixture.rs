@@ -9,8 +9,9 @@ use lunkeep_common::claim_format::ClaimSupport;
 use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::Lun as LunNumber;
 use lunkeep_initiator::block::{BlockDevice, Io, IoError, Lun, LunConfig};
-use lunkeep_initiator::cluster::claim::{EvictionProof, Evidence, Mode, NodeId};
-use lunkeep_initiator::cluster::claimed::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
+use lunkeep_initiator::cluster::claim::{
+    ClaimOptions, Claimed, ClaimedConfig, DiskLayout, EvictionProof, Evidence, Mode, NodeId,
+};
 use lunkeep_initiator::iscsi::engine::{Config, Identity};
 use lunkeep_tests::liar::{Liar, Lie};
 use lunkeep_tests::process::{Outcome, TIMEOUT};

@@ -1,8 +1,7 @@
 //! LUNs with the last-MiB layout of release 0.1.0 keep their size until they are migrated.
 
 use lunkeep_initiator::block::BlockDevice;
-use lunkeep_initiator::cluster::claim::{EvictionProof, Evidence, Failure, Phase};
-use lunkeep_initiator::cluster::claimed::{ClaimError, DiskLayout};
+use lunkeep_initiator::cluster::claim::{ClaimError, DiskLayout, EvictionProof, Evidence, Failure, Phase};
 
 use super::fixture::eventually;
 use super::fixture::{ClaimTarget, EXCLUSIVE, MIB, SIZE, departure, gpt_header, read_all, shared, write};

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use lunkeep_initiator::block::BlockDevice;
-use lunkeep_initiator::cluster::claim::{EvictionProof, Evidence};
-use lunkeep_initiator::cluster::claimed::{Claimed, DiskLayout};
-use lunkeep_initiator::cluster::lock::{Mode, Resource, Span};
-use lunkeep_initiator::cluster::locks::{AcquireError, Lock, LockLun, Locks, LocksConfig};
+use lunkeep_initiator::cluster::claim::{Claimed, DiskLayout, EvictionProof, Evidence};
+use lunkeep_initiator::cluster::lock::{
+    AcquireError, Lock, LockLun, Locks, LocksConfig, Mode, Resource, Span,
+};
 use lunkeep_tests::liar::{Liar, Lie};
 use lunkeep_tests::process::Daemon;
 

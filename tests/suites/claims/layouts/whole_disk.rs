@@ -5,8 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use lunkeep_initiator::block::{BlockDevice, Cause, Io};
-use lunkeep_initiator::cluster::claim::{ClaimKey, EvictionProof, Evidence, Phase};
-use lunkeep_initiator::cluster::claimed::{Claimed, ClaimedConfig, DiskLayout};
+use lunkeep_initiator::cluster::claim::{
+    ClaimKey, Claimed, ClaimedConfig, DiskLayout, EvictionProof, Evidence, Phase,
+};
 use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, report};

@@ -157,7 +157,7 @@ fn fenced_lock_holder_terminates_its_child_process() {
     let served = serve();
     let (mut held, command) = hold_lock(&served, "one", &["a"]);
     held.signal(Signal::STOP);
-    assert_exit_code(&mut start_lock(&served, "two", &["a", "--patience", "1"], "exit 3"), 3);
+    assert_exit_code(&mut start_lock(&served, "two", &["a", "--holder-timeout", "1"], "exit 3"), 3);
     held.signal(Signal::CONT);
     assert_exit_code(&mut held, 10);
     wait_for_end_of(command.as_raw_nonzero().get());
@@ -174,7 +174,7 @@ fn fenced_lock_holder_exits_with_10_even_after_sigterm() {
     };
     said(&held, "ready");
     held.signal(Signal::STOP);
-    assert_exit_code(&mut start_lock(&served, "two", &["a", "--patience", "1"], "exit 3"), 3);
+    assert_exit_code(&mut start_lock(&served, "two", &["a", "--holder-timeout", "1"], "exit 3"), 3);
     held.signal(Signal::CONT);
     said(&held, "asked");
     held.signal(Signal::TERM);
@@ -214,6 +214,6 @@ fn repeated_sigint_terminates_initiator_while_target_hangs() {
     served.target.daemon().signal(Signal::CONT);
     assert_eq!(ended.and_then(|status| status.code()), Some(6), "{held}");
     assert_eq!(list_locks(&served).len(), 1);
-    assert_exit_code(&mut start_lock(&served, "two", &["a", "--patience", "1"], "exit 3"), 3);
+    assert_exit_code(&mut start_lock(&served, "two", &["a", "--holder-timeout", "1"], "exit 3"), 3);
     served.target.stop();
 }

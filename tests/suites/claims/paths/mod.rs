@@ -12,8 +12,9 @@ use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::Lun as LunNumber;
 use lunkeep_common::scsi::persistent::Key;
 use lunkeep_initiator::block::{BlockDevice, Cause, Io, IoError, LunConfig};
-use lunkeep_initiator::cluster::claim::{EvictionProof, Evidence, Mode, NodeId, Phase};
-use lunkeep_initiator::cluster::claimed::{Claimed, ClaimedConfig};
+use lunkeep_initiator::cluster::claim::{
+    Claimed, ClaimedConfig, EvictionProof, Evidence, Mode, NodeId, Phase,
+};
 use lunkeep_initiator::iscsi::commands::PersistentReadKeys;
 use lunkeep_initiator::iscsi::engine::{Config, Identity};
 use lunkeep_initiator::iscsi::session::Timing;

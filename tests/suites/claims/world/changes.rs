@@ -3,11 +3,11 @@
 //! Nodes read and write the claim record as the claim driver's `metadata` module does. A state machine
 //! without a layout represents a node of release 0.1.0.
 
+use lunkeep_initiator::cluster::claim::driver::wire::{self, RecordPlace};
 use lunkeep_initiator::cluster::claim::{
     Answer, ClaimKey, ClaimRecord, Command, CommandId, DiskLayout, KeyFlags, KeyKind, LastMib, Phase,
     RecordSite,
 };
-use lunkeep_initiator::cluster::claim_wire::{self, RecordPlace};
 use lunkeep_initiator::iscsi::commands::Completion;
 
 use super::super::node::{Purpose, Tag};
@@ -153,7 +153,7 @@ impl World {
 
     fn access(&mut self, node: usize, id: CommandId, command: Command, lba: u64) {
         let place = RecordPlace { lba, block_len: BLOCK_LEN, force_unit_access: true };
-        let request = claim_wire::request(&command, place).unwrap().unwrap();
+        let request = wire::request(&command, place).unwrap().unwrap();
         self.send_with_timeout(
             node,
             Purpose::Record { id, command, lba },
@@ -201,7 +201,7 @@ impl World {
         (command, lba): (Command, u64),
         of: Completion,
     ) {
-        match (claim_wire::answer(&command, of), command, self.nodes[node].machine.record_site()) {
+        match (wire::answer(&command, of), command, self.nodes[node].machine.record_site()) {
             (Answer::Good, Command::WriteRecord { new, .. }, _) => {
                 let copies = self.nodes[node].copies.iter_mut();
                 copies.filter(|copy| copy.0 == lba).for_each(|copy| copy.1.clone_from(&new));

@@ -3,11 +3,11 @@
 
 use lunkeep_common::scsi::Status;
 use lunkeep_common::scsi::persistent::{BasicList, Key};
+use lunkeep_initiator::cluster::claim::driver::wire::{self, RecordPlace};
 use lunkeep_initiator::cluster::claim::{
     Answer, ClaimKey, Command, CommandId, Event as ClaimEvent, EvictionProof, Evidence, Failure, KeyKind,
     Layout, Permit, Phase,
 };
-use lunkeep_initiator::cluster::claim_wire::{self, RecordPlace};
 use lunkeep_initiator::iscsi::commands::{
     Completion, Operation, PersistentReserveOut, Read, TestUnitReady, Write as WriteBlocks,
 };
@@ -176,7 +176,7 @@ impl World {
         if self.send_record(node, id, &command) {
             return;
         }
-        let mut request = claim_wire::request(&command, record).unwrap();
+        let mut request = wire::request(&command, record).unwrap();
         if let (true, Command::ChangeKey { own, new }) = (sabotage.leaves_by_release, &command)
             && ClaimKey::of(*new).is_some_and(|new| new.kind == KeyKind::Parked)
         {
@@ -373,7 +373,7 @@ impl World {
         match (what, answer.map(completion)) {
             (Purpose::Claim(id, command), answer) => {
                 let answer = match answer {
-                    Some(completion) => claim_wire::answer(&command, completion),
+                    Some(completion) => wire::answer(&command, completion),
                     None => Answer::Good,
                 };
                 let answer = self.filter_registrations(node, answer);

@@ -22,11 +22,6 @@ impl RetryQueue {
         }
     }
 
-    #[doc(hidden)]
-    pub fn handle_news(&mut self, sense: Sense, sent: Option<CommandId>, now: Instant) {
-        self.handle_sense(sense, sent, now);
-    }
-
     pub(super) fn attention(&mut self, asc: Asc, on: Option<CommandId>, now: Instant) {
         let restarts = is_restart(asc);
         let resets = [Asc::SCSI_BUS_RESET, Asc::BUS_DEVICE_RESET, Asc::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR];

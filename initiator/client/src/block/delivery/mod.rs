@@ -93,10 +93,6 @@ macro_rules! safeguard_enabled {
 }
 use safeguard_enabled;
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{IoGate as Leave, PolicyEvent as Occasion, RetryQueue as Delivery};
-
 /// Identifies a request. Chosen by the submitter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
@@ -157,7 +153,7 @@ pub struct RetryQueue {
 impl fmt::Debug for RetryQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { link, mode, jobs, .. } = self;
-        f.debug_struct("Delivery")
+        f.debug_struct("RetryQueue")
             .field("link", link)
             .field("mode", mode)
             .field("jobs", jobs)
@@ -317,11 +313,6 @@ impl RetryQueue {
         self.identity_unconfirmed = false;
     }
 
-    #[doc(hidden)]
-    pub const fn handle_same(&mut self) {
-        self.confirm_identity();
-    }
-
     /// Notifies the queue that no logical unit exists at this LUN. Queued requests fail with `cause`, and
     /// nothing is sent until a probe finds the device.
     pub fn handle_absence(&mut self, cause: Cause) {
@@ -341,11 +332,6 @@ impl RetryQueue {
     #[must_use]
     pub const fn is_identity_unconfirmed(&self) -> bool {
         self.identity_unconfirmed
-    }
-
-    #[doc(hidden)]
-    pub const fn is_unsure(&self) -> bool {
-        self.is_identity_unconfirmed()
     }
 
     /// Notifies the queue that the session was lost. Its commands may keep executing until the next login.

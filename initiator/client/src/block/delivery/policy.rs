@@ -88,11 +88,6 @@ impl RetryQueue {
         self.queue_all();
     }
 
-    #[doc(hidden)]
-    pub fn go_on(&mut self, leave: Option<IoGate>) {
-        self.resume(leave);
-    }
-
     /// Lets the requests submitted so far finish, and keeps later requests queued until [`RetryQueue::admit`]
     /// is called.
     pub fn drain(&mut self) {

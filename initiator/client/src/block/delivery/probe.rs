@@ -231,11 +231,6 @@ impl Probe {
         std::mem::take(&mut self.news)
     }
 
-    #[doc(hidden)]
-    pub fn take_news(&mut self) -> Vec<Sense> {
-        self.take_sense()
-    }
-
     /// Handles the result of the current command.
     pub fn handle(&mut self, ended: Ended, now: Instant) {
         let Some(&command) = self.commands.front() else { return };

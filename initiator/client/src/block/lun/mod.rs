@@ -236,20 +236,10 @@ impl Lun {
         self.change(Change::GoOn(None)).await;
     }
 
-    #[doc(hidden)]
-    pub async fn go_on(&self) {
-        self.resume().await;
-    }
-
     /// Like [`Lun::resume`], but runs the callback `leave` before each command, and stops sending when the
     /// callback returns false. Call this method again to resume.
     pub async fn resume_while(&self, leave: IoGate) {
         self.change(Change::GoOn(Some(leave))).await;
-    }
-
-    #[doc(hidden)]
-    pub async fn go_on_while(&self, leave: IoGate) {
-        self.resume_while(leave).await;
     }
 
     /// Waits until all earlier requests have completed and are no longer executing at the target. Later

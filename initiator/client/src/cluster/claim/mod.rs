@@ -10,4 +10,11 @@ pub mod machine;
 #[doc(inline)]
 pub use driver::{ClaimError, ClaimOptions, Claimed, ClaimedConfig, LockArea, StandbyEvent, Status, Step};
 #[doc(inline)]
-pub use machine::*;
+pub use machine::{
+    Answer, Basis, ClaimKey, ClaimRecord, Command, CommandId, Config, DiskLayout, Event, EvictionProof,
+    Evidence, Failure, Holder, KeyFlags, KeyKind, LastMib, Layout, LayoutError, Loss, Machine, Membership,
+    Mode, NodeId, Origin, Peers, Permit, PermitGate, Phase, RecordError, RecordSite, Registrations,
+    Successor, TagCollision, Trigger, View, named, who,
+};
+
+pub(crate) use machine::DEFAULT_CLUSTER;

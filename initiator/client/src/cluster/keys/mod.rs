@@ -12,10 +12,6 @@ pub use lunkeep_common::claim_format::{ClaimKey, KeyFlags, KeyKind, NodeId, name
 pub(crate) use peers::is_parked_by_cli;
 pub use peers::{Origin, Peers};
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::EvictionProof as Departure;
-
 /// Whether two keys belong to the same claim. Ignores flag bits, because a key rebuilt from a node number and
 /// an epoch lacks the registered key's flags.
 pub(crate) fn same_claim(a: Key, b: Key) -> bool {

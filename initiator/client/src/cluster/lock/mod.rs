@@ -10,4 +10,7 @@ pub mod machine;
 #[doc(inline)]
 pub use driver::{AcquireError, FailureDetector, Lock, LockLun, LockSpace, Locks, LocksConfig, Recover};
 #[doc(inline)]
-pub use machine::*;
+pub use machine::{
+    Answer, Area, Bucket, BucketError, Command, CommandId, Config, Entry, Event, Listed, LockError, Machine,
+    Mode, NameError, Pace, RequestId, Resource, Span, Standing, list,
+};

@@ -12,4 +12,8 @@ pub use driver::{
     CoordinatorUnit, Member, MemberConfig, MemberError, Snapshot, StateFile, StateFileError, StateTooLong,
 };
 #[doc(inline)]
-pub use machine::*;
+pub use machine::{
+    Config, ConfigError, CoordinatorRequest, Durable, Event, ForeignBlock, Incarnation, Machine,
+    NoViewReason, PeerState, PeerStatus, Proposal, QuorumBasis, Race, Record, Reply, SEAL_LEN, Secret,
+    Timing, Transmit, Verdict, View, round,
+};

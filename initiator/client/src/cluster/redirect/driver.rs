@@ -82,11 +82,6 @@ impl Redirected {
         self.shared.lock().owner.route()
     }
 
-    #[doc(hidden)]
-    pub fn way(&self) -> Route {
-        self.route()
-    }
-
     /// The reservation key used for this node's I/O: its own key, or that of the helper node that forwards
     /// the I/O.
     #[must_use]

@@ -97,11 +97,6 @@ impl CommandError {
         matches!(self, Self::Status { sense: Some(sense), .. } if sense.is_attention_or_deferred())
     }
 
-    #[doc(hidden)]
-    pub fn is_news(&self) -> bool {
-        self.is_attention_or_deferred()
-    }
-
     /// Whether the status is RESERVATION CONFLICT.
     #[must_use]
     pub const fn is_conflict(&self) -> bool {

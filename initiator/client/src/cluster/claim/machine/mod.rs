@@ -60,7 +60,3 @@ pub use state::{Config, Machine, Mode, Phase, Successor};
 pub use trigger::Trigger;
 pub(crate) use view::DEFAULT_CLUSTER;
 pub use view::{Holder, Registrations, TagCollision, View};
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{EvictionProof as Departure, TagCollision as Namesake};

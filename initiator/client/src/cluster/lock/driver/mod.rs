@@ -31,10 +31,6 @@ use crate::cluster::lock::{LockError, Mode, RequestId, Resource, Span};
 use crate::tasks;
 use task::{Message, Task};
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{FailureDetector as Judge, PendingAnswer as Asked};
-
 /// Handle to this process's lock manager for one LUN. Clones share the manager.
 #[derive(Clone, Debug)]
 pub struct Locks {

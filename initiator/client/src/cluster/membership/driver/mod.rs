@@ -31,10 +31,6 @@ use crate::cluster::membership::{
 };
 use crate::limits::{MEMBER_EVENTS_KEPT, PEER_STATE_LEN_MAX};
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{StateFile as Memory, StateFileError as MemoryError};
-
 /// Everything that a [`Member`] is started with.
 #[derive(Debug)]
 pub struct MemberConfig {

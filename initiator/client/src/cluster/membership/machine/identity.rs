@@ -9,8 +9,6 @@
 //! | has this incarnation or a higher one | State was lost. The node restarts with a higher incarnation. |
 //! | has a lower one, or is missing | The node starts to send heartbeats. |
 //!
-//! Peers of 0.1.0 and 0.1.1 ignore probes, but send their records in every heartbeat.
-//!
 //! **Epochs.** A node without state does not know which ballots it accepted. Majorities are still exclusive,
 //! because a starting node waits until the leases of its previous incarnation have expired. Coordinators,
 //! however, order ties by epoch. Where ties are possible, the node therefore votes only after it has learned

@@ -30,7 +30,3 @@ pub use event::{Event, NoViewReason, PeerState};
 pub use mac::{SEAL_LEN, Secret};
 pub use state::{Durable, Machine, PeerStatus, Proposal, Transmit, round};
 pub use view::{Incarnation, QuorumBasis, View};
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{CoordinatorRequest as Ask, NoViewReason as Why, QuorumBasis as Grounds};

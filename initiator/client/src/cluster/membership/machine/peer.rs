@@ -69,12 +69,6 @@ impl Peer {
                 && before.ballot == report.ballot
                 && links(before) == links(&report)
         });
-        // If the heartbeat lists fewer nodes than before, the peer may have been reinstalled. A 0.1.1 peer
-        // may then reuse its incarnation and sequence numbers, so forget which of its published states we
-        // have received.
-        if self.report.as_ref().is_some_and(|before| before.heard.len() > report.heard.len()) {
-            (self.state, self.fragments) = (0, Fragments::default());
-        }
         self.report = Some(report);
         !same
     }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 0 to 5 | `LKNODE` |
 //! | 6 | version, 1 |
-//! | 7 | 1: heartbeat, 2: state fragment, 3: probe (laid out as a heartbeat; since 0.1.2) |
+//! | 7 | 1: heartbeat, 2: state fragment, 3: probe (laid out as a heartbeat) |
 //! | 8 to 21 | sender: node (2), incarnation (4), stamp (8) |
 //! | 22 to 25 | checksum of the configuration that all nodes must share |
 //! | then | body |

@@ -36,7 +36,3 @@ mod tests;
 
 pub use owner::{Action, Continued, Owner, Refusal, Route};
 pub use queue::{Dispatch, Moment, RequestId, RouteId};
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{Route as Way, RouteId as WayId};

@@ -126,11 +126,6 @@ impl Owner {
         self.way
     }
 
-    #[doc(hidden)]
-    pub const fn way(&self) -> Route {
-        self.route()
-    }
-
     /// The reservation key used for this node's I/O: its own key, or that of the helper node that forwards
     /// the I/O.
     #[must_use]
