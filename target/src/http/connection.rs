@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::metrics;
 use super::pages::{Content, PAGES, Page};
-use super::request::{self, Input};
+use super::request::Input;
 use super::routes::{Answer, BACKUPS, ROUTES, Route, TRACE};
 use super::slot::ConnectionSlot;
 use crate::limits::CONTROL_BODY_LEN_MAX;
@@ -185,10 +185,9 @@ async fn answer_to(
             "this server is a tgtd; change its targets, LUNs and access rules with tgtadm",
         ));
     }
-    let request = read_request(route, head, body).await?;
-    let mut handler = (route.start)(manager, Input::new(&request, !is_change)).map_err(|error| {
-        ApiError::malformed(format!("the {}: {error}", if is_change { "body" } else { "parameters" }))
-    })?;
+    let request = read_body(route, head, body).await?;
+    let input = Input { query: head.uri.query().unwrap_or_default(), body: &request };
+    let mut handler = (route.start)(manager, input)?;
     if is_change {
         handler = Box::pin(change(route.path, handler, request, slot.peer));
     }
@@ -210,15 +209,18 @@ async fn answer_to(
     Ok(response)
 }
 
-/// Returns a copy of `request` with secrets hidden, for logging. A valid request has a secret only in a
-/// JSON member named `secret`.
+/// Returns a copy of `request` with secrets hidden, for logging. A secret is a member named `secret`, except that
+/// serde also takes an account as a list of its fields, which is then in `mutual_chap` or in another list.
 fn redacted(request: &Value) -> Value {
-    let member = |(name, value): (&String, &Value)| {
-        (name.clone(), if name == "secret" && !value.is_null() { "(hidden)".into() } else { redacted(value) })
+    let hide_if = |is_secret, value| if is_secret { "(hidden)".into() } else { redacted(value) };
+    let is_secret = |name, value: &Value| {
+        name == "secret" && !value.is_null() || name == "mutual_chap" && value.is_array()
     };
     match request {
-        Value::Object(members) => members.iter().map(member).collect(),
-        Value::Array(items) => items.iter().map(redacted).collect(),
+        Value::Object(members) => {
+            members.iter().map(|(name, value)| (name, hide_if(is_secret(name, value), value))).collect()
+        }
+        Value::Array(items) => items.iter().map(|item| hide_if(item.is_array(), item)).collect(),
         other => other.clone(),
     }
 }
@@ -249,8 +251,8 @@ fn allow(path: &str) -> Option<(HeaderName, HeaderValue)> {
     HeaderValue::try_from(methods_of(path)).ok().map(|methods| (ALLOW, methods))
 }
 
-/// Reads the query of a GET, or the body of a POST.
-async fn read_request(route: &Route, head: &Parts, body: Incoming) -> Result<Value, ApiError> {
+/// Reads the body of a POST. A GET has none.
+async fn read_body(route: &Route, head: &Parts, body: Incoming) -> Result<Value, ApiError> {
     let received = tokio::time::timeout(BODY_TIME, Limited::new(body, CONTROL_BODY_LEN_MAX).collect());
     let body = match received.await {
         Ok(Ok(body)) => body.to_bytes(),
@@ -263,24 +265,20 @@ async fn read_request(route: &Route, head: &Parts, body: Incoming) -> Result<Val
         Ok(Err(error)) => return Err(ApiError::malformed(format!("the body: {error}"))),
         Err(_) => return Err(ApiError::malformed("timed out waiting for the request body")),
     };
-    let query = head.uri.query().unwrap_or_default();
-    if route.method == Method::GET {
-        if !body.is_empty() {
-            return Err(ApiError::malformed(
-                "a GET request takes no body: pass parameters in the query string",
-            ));
-        }
-        return request::parameters(query)
-            .map_err(|error| ApiError::malformed(format!("the parameters: {error}")));
+    if route.method == Method::GET && !body.is_empty() {
+        return Err(ApiError::malformed("a GET request takes no body: pass parameters in the query string"));
     }
-    if !query.is_empty() {
+    if route.method != Method::GET && head.uri.query().is_some_and(|query| !query.is_empty()) {
         return Err(ApiError::malformed("a POST request takes no query string: pass parameters in the body"));
     }
     if body.is_empty() {
         return Ok(json!({}));
     }
-    serde_json::from_slice(&body)
-        .map_err(|error| ApiError::malformed(format!("the body is not JSON: {error}")))
+    match serde_json::from_slice(&body) {
+        Ok(object @ Value::Object(_)) => Ok(object),
+        Ok(_) => Err(ApiError::malformed("the body is not a JSON object")),
+        Err(error) => Err(ApiError::malformed(format!("the body is not JSON: {error}"))),
+    }
 }
 
 fn refused(refusal: &ApiError, path: &str) -> Response<Full<Bytes>> {
@@ -325,4 +323,18 @@ fn show(page: &Page, manager: &Manager) -> Response<Full<Bytes>> {
         ),
     );
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logged_request_has_no_secret() {
+        for account in [json!({"user": "u", "secret": "hunter2"}), json!(["u", "hunter2", null])] {
+            let request = json!({"target": "t", "mutual_chap": account, "set_chap": [account]});
+            let logged = redacted(&request).to_string();
+            assert!(logged.contains(r#""target":"t""#) && !logged.contains("hunter2"), "{logged}");
+        }
+    }
 }

@@ -236,7 +236,8 @@ fn requests_are_validated_as_documented() {
         let reference = (route.description.request)(&mut generator).to_value();
         let types = json!({"$defs": generator.take_definitions(true)});
         let schema = types.pointer(&reference["$ref"].as_str().unwrap()[1..]).unwrap();
-        let accepts = |request: &Value| (route.description.validate)(Input::new(request, false)).is_ok();
+        let accepts =
+            |request: &Value| (route.description.validate)(Input { query: "", body: request }).is_ok();
         let whole = example(&types, schema);
         assert!(accepts(&whole), "{}: {whole}", route.path);
         for (name, field) in fields(schema) {

@@ -4,10 +4,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use hyper::Method;
-use serde::Deserialize;
 use serde_json::Value;
 
-use super::request::{Input, Invalid};
+use super::request::Input;
 use crate::manager::access::model as access;
 use crate::manager::gateway::status as gateways;
 use crate::manager::refusal::ApiError;
@@ -27,7 +26,7 @@ pub(crate) struct Route {
     /// Whether the route is served over TCP without a token.
     pub(super) public: bool,
     /// Validates the request. The handler runs only when the result is polled.
-    pub(crate) start: fn(Arc<Manager>, Input<'_>) -> Result<Answer, Invalid>,
+    pub(crate) start: fn(Arc<Manager>, Input<'_>) -> Result<Answer, ApiError>,
     #[cfg(test)]
     pub(crate) description: Description,
 }
@@ -39,15 +38,18 @@ pub(crate) struct Description {
     pub(super) is_saved: bool,
     pub(super) request: fn(&mut schemars::SchemaGenerator) -> schemars::Schema,
     pub(super) response: fn(&mut schemars::SchemaGenerator) -> schemars::Schema,
-    pub(crate) validate: fn(Input<'_>) -> Result<(), Invalid>,
+    pub(crate) validate: fn(Input<'_>) -> Result<(), ApiError>,
 }
 
 macro_rules! route {
+    (@read GET $input:ident) => { $input.query() };
+    (@read POST $input:ident) => { $input.body() };
     // A change to the configuration. Its request may have the further field `temporary`.
     (SAVED $path:literal $handler:ident($request:ty) -> $response:ty, $summary:literal) => {
         route!(POST $path, $request, $response, $summary, true, |manager, input| {
-            let (saving, rest) = input.without_flag("temporary")?;
-            let (saving, request) = (save::Saving::new(saving), <$request>::deserialize(Input::new(&rest, false))?);
+            let (temporary, rest) = input.without_temporary()?;
+            let saving = save::Saving::new(temporary);
+            let request: $request = Input { body: &rest, ..input }.body()?;
             Ok(Box::pin(async move {
                 let response: $response = manager.$handler(request, &saving).await?;
                 manager.share_changes(&saving).await?;
@@ -57,7 +59,7 @@ macro_rules! route {
     };
     ($method:ident $path:literal $handler:ident($request:ty) -> $response:ty, $summary:literal) => {
         route!($method $path, $request, $response, $summary, false, |manager, input| {
-            let request = <$request>::deserialize(input)?;
+            let request: $request = route!(@read $method input)?;
             Ok(Box::pin(async move {
                 let response: $response = manager.$handler(request).await?;
                 serde_json::to_value(response).map_err(unserializable)
@@ -76,7 +78,7 @@ macro_rules! route {
                 is_saved: $is_saved,
                 request: schemars::SchemaGenerator::subschema_for::<$request>,
                 response: schemars::SchemaGenerator::subschema_for::<$response>,
-                validate: |input| <$request>::deserialize(input).map(drop),
+                validate: |input| input.body::<$request>().map(drop),
             },
         }
     };
