@@ -1,6 +1,9 @@
 //! Code shared by Lunkeep's target and initiator: iSCSI PDUs, text keys, the login state machines and SCSI
 //! data.
 //!
+//! This crate is internal: any release may change it, except for the types in the public signatures of
+//! `lunkeep-target` and `lunkeep-initiator`.
+//!
 //! The modules form layers. Imports go down only, which the suite `tidy` enforces.
 //!
 //! | Layer | Modules | Contents |
@@ -14,15 +17,12 @@
 #![forbid(unsafe_code)]
 
 pub mod claim_format;
-#[doc(hidden)]
 pub mod compare;
 pub mod config;
-#[doc(hidden)]
 pub mod disk_format;
 pub mod limits;
 pub mod login;
 pub mod name;
-#[doc(hidden)]
 pub mod nbd_wire;
 pub mod pdu;
 pub mod scsi;

@@ -1,5 +1,7 @@
 //! Standard output, standard error, the log, the metrics format and the output files of both Lunkeep programs.
 //!
+//! This crate is internal: any release may change it.
+//!
 //! A one-shot command writes directly and blocks if the reader of its output is slow. A service calls
 //! [`detach`]; from then on its output goes through bounded queues, so that a stalled pipe, terminal or file
 //! cannot block the service.

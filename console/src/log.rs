@@ -23,7 +23,6 @@ use crate::repeats::Repeats;
 /// Completes a user's `filter`. Directives for the modules of `program` also apply in its internal crates, so
 /// that `lunkeep_target::iscsi=debug` works whichever crate has `iscsi`. A mistyped level, which `EnvFilter`
 /// would take for the name of the only module to log, is reported and hides no warnings.
-#[doc(hidden)]
 #[must_use]
 pub fn complete_filter(filter: &str, program: &str, crates: &[&str]) -> String {
     let mut extended = filter.to_owned();

@@ -12,5 +12,4 @@ pub use record::{ClaimRecord, RecordError};
 pub use support::ClaimSupport;
 
 /// How the first block of a cluster's coordinator LUN begins, once the cluster has used it.
-#[doc(hidden)]
 pub const COORDINATOR_MAGIC: &[u8; 8] = b"LKCOORD1";

@@ -12,6 +12,11 @@ pub fn of<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'
         .map(|(_, known)| known)
 }
 
+/// The names between backticks in `message`. For an unknown field, serde gives its name and then the valid ones.
+pub fn quoted_names(message: &str) -> impl Iterator<Item = &str> {
+    message.split('`').skip(1).step_by(2)
+}
+
 #[cfg(test)]
 mod tests {
     use super::of;

@@ -135,7 +135,7 @@ fn hide_secret(line: &str) -> Cow<'_, str> {
 /// Whether the line that contains `at` may belong to a secret that began on an earlier line. The text may be
 /// invalid TOML, so this is a heuristic: it is true inside any multi-line string, and anywhere after a secret
 /// whose value is a multi-line string or an array.
-fn may_continue_secret(text: &str, at: usize) -> bool {
+pub(super) fn may_continue_secret(text: &str, at: usize) -> bool {
     let before = text.get(..at).and_then(|before| before.rsplit_once('\n')).unwrap_or_default().0;
     let lines = || before.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     let is_open = |quotes: &str| lines().map(|line| line.matches(quotes).count()).sum::<usize>() % 2 == 1;

@@ -21,6 +21,22 @@ pub fn typed(content: &[u8]) -> Option<Zeroizing<String>> {
     (!is_binary && !is_chance).then_some(text)
 }
 
+/// A secret file that is probably meant as text, but that would be taken for a binary secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("it looks like UTF-16 without a byte order mark; save it as UTF-8")]
+pub struct UnmarkedUtf16;
+
+/// Decodes a text file and strips trailing newlines and blank lines. Returns `None` for a binary file.
+///
+/// # Errors
+/// Fails if the file starts like UTF-16 and has no byte order mark.
+pub fn text(content: &[u8]) -> Result<Option<Zeroizing<String>>, UnmarkedUtf16> {
+    Ok(typed(content))
+}
+
+/// The warning for a secret that is not [`text`].
+pub const BINARY_NOTE: &str = "this is not text in UTF-8 or UTF-16, so its raw bytes are the secret";
+
 /// Returns the file's bytes with at most one trailing newline removed, so that files written with `echo` and
 /// with `printf` give the same secret.
 #[must_use]

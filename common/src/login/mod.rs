@@ -15,21 +15,13 @@
 //! The state machines do no I/O, and take random bytes as arguments. They have no timers: the caller closes
 //! the connection if a login takes too long.
 
-#[doc(hidden)]
 pub mod chap;
-#[doc(hidden)]
 pub mod initiator_side;
-#[doc(hidden)]
 pub mod negotiation;
-#[doc(hidden)]
 pub mod offer;
-#[doc(hidden)]
 pub mod parameters;
-#[doc(hidden)]
 pub mod rules;
-#[doc(hidden)]
 pub mod states;
-#[doc(hidden)]
 pub mod target_side;
 #[cfg(test)]
 mod testing;

@@ -1,43 +1,24 @@
 //! SCSI wire formats: CDBs, status, sense, VPD, mode pages and parameter data (SAM-5, SPC-4, SBC-3).
 
-#[doc(hidden)]
 pub mod asc;
 mod bytes;
-#[doc(hidden)]
 pub mod capacity;
-#[doc(hidden)]
 pub mod cdb;
-#[doc(hidden)]
 pub mod designator;
-#[doc(hidden)]
 pub mod inquiry;
-#[doc(hidden)]
 pub mod lba_status;
-#[doc(hidden)]
 pub mod log;
-#[doc(hidden)]
 pub mod lun;
-#[doc(hidden)]
 pub mod mode;
-#[doc(hidden)]
 pub mod opcode_table;
-#[doc(hidden)]
 pub mod persistent;
-#[doc(hidden)]
 pub mod report_luns;
-#[doc(hidden)]
 pub mod sense;
-#[doc(hidden)]
 pub mod status;
-#[doc(hidden)]
 pub mod supported_operations;
-#[doc(hidden)]
 pub mod target_port_groups;
-#[doc(hidden)]
 pub mod third_party_copy;
-#[doc(hidden)]
 pub mod unmap;
-#[doc(hidden)]
 pub mod vpd;
 
 pub use asc::{Asc, AscInfo};

@@ -184,11 +184,6 @@ impl Sense {
         self.deferred || self.key == SenseKey::UnitAttention
     }
 
-    #[doc(hidden)]
-    pub fn is_news(&self) -> bool {
-        self.is_attention_or_deferred()
-    }
-
     /// The three sense key specific bytes, if any.
     fn key_specific(&self) -> Option<[u8; 3]> {
         let progress = |progress: u16| {

@@ -199,12 +199,6 @@ impl KeyRow {
     pub const fn repeatable(&self) -> bool {
         matches!(self.key, Key::TargetName | Key::TargetAddress)
     }
-
-    /// Whether the key is negotiated, meaning that the responder replies with a value for the same key.
-    #[must_use]
-    pub const fn is_negotiated(&self) -> bool {
-        !matches!(self.kind, Kind::Declaration(_) | Kind::Authentication { .. })
-    }
 }
 
 /// Either side may originate the key.

@@ -9,27 +9,22 @@
 //! | [`TargetAddress`], [`Listing`] | `TargetAddress` and SendTargets responses |
 //! | [`Url`] | `iscsi://` URLs and portals as users write them |
 //!
-//! [`escape`] and [`redact`] prepare untrusted text for a terminal or a log.
+//! [`escape`] and [`redact`] prepare untrusted text for a terminal or a log, and [`shell`] for a suggested
+//! command.
 //!
 //! No input from a peer causes a panic, or buffering beyond its [`TextBounds`]. Negotiation itself is in
 //! [`crate::login::Negotiation`].
 
-#[doc(hidden)]
 pub mod address;
-#[doc(hidden)]
 pub mod bounds;
-#[doc(hidden)]
 pub mod grammar;
-#[doc(hidden)]
 pub mod keys;
-#[doc(hidden)]
 pub mod pairs;
-#[doc(hidden)]
 pub mod transfer;
-#[doc(hidden)]
 pub mod url;
 
 pub use crate::config::printable::{escape, escape_lines};
+pub use crate::config::shell::shell;
 pub use crate::config::url_secrets::{redact, redact_argument};
 pub use address::{
     AddressError, DiscoveredTarget, HostPort, Listing, ListingError, TargetAddress, UnreadableEntry,
