@@ -16,6 +16,7 @@ use crate::server::{Server, ServerHandle};
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::spec::{Control, PortalSpec};
+use crate::store::known_disks::KnownDisks;
 use crate::store::{MemoryParameters, Naa};
 use crate::volume::lun::Prepared;
 use crate::volume::open::server_config::{device_config, server_config};
@@ -61,7 +62,7 @@ impl EmbeddedTarget {
         });
         let name = MEMORY_TARGET_NAME.parse().map_err(io::Error::other)?;
         let (mut config, prepared) = prepare(Some(name), None)?;
-        config.targets[0].luns.push(LunConfig { number: 0, unit });
+        config.targets[0].luns.push(LunConfig::new(0, unit));
         Self::start(config, prepared)
     }
 
@@ -150,7 +151,8 @@ fn prepare(name: Option<IscsiName>, lun: Option<LunSettings>) -> io::Result<(Ser
         ..ServeSpec::default()
     };
     let (prepared, _) = Prepared::open_all(&spec).map_err(io::Error::other)?;
-    Ok((server_config(&spec, &prepared), prepared))
+    let config = server_config(&spec, &prepared, KnownDisks::default()).map_err(io::Error::other)?;
+    Ok((config, prepared))
 }
 
 #[cfg(test)]

@@ -49,8 +49,6 @@
 #[doc(hidden)]
 pub mod cli;
 mod embedded;
-#[doc(hidden)]
-pub mod engine;
 #[cfg(feature = "cli")]
 mod http;
 #[cfg(feature = "cli")]
@@ -64,7 +62,7 @@ pub use embedded::EmbeddedTarget;
 #[doc(inline)]
 pub use lunkeep_target_engine::{backend, server, store};
 #[cfg(feature = "cli")]
-use lunkeep_target_engine::{iscsi, lun, tasks, telemetry};
+use lunkeep_target_engine::{iscsi, lun, tasks, telemetry, topology};
 #[doc(inline)]
 pub use lunkeep_target_image::image;
 #[doc(hidden)]

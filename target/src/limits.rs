@@ -11,14 +11,6 @@ pub(crate) const IMPORT_LEN_MAX: u64 = 32 * 1024 * 1024;
 #[cfg(feature = "cli")]
 pub(crate) const IMPORT_DEPTH_MAX: usize = 16;
 
-/// Unused; kept for compatibility.
-#[doc(hidden)]
-pub const PAGE_WINDOWS_MAX: usize = 4096;
-
-/// Unused; kept for compatibility.
-#[doc(hidden)]
-pub const LANE_WRITE_MAX: usize = 256 << 10;
-
 /// Longest request body at the control socket in bytes. A target with hundreds of LUNs fits.
 pub const CONTROL_BODY_LEN_MAX: usize = 256 << 10;
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::PortalGroupTag;
-use lunkeep_target::engine::config::{
-    AccessList, LunConfig, PortalConfig, PortalGroups, ServerConfig, Settings, TargetConfig,
-};
-use lunkeep_target::engine::{HostEnvironment, Server, ServerHandle};
+use lunkeep_target::backend::file::HostEnvironment;
 use lunkeep_target::image::{Access, Disk, Environment, Format, MemoryFile};
 use lunkeep_target::server::config::IoConfig;
-use lunkeep_target::store::PortNumbers;
+use lunkeep_target::server::config::{
+    AccessList, LoginPolicy, LunConfig, PortalConfig, ServerConfig, TargetConfig,
+};
+use lunkeep_target::server::{Server, ServerHandle};
 use tokio::runtime::Runtime;
 
 use crate::gated_disk::GatedDisk;
@@ -78,13 +78,7 @@ pub fn memory_disk() -> Arc<dyn Disk> {
 
 /// A server with default settings and one portal.
 pub fn server_config(targets: Vec<TargetConfig>) -> ServerConfig {
-    ServerConfig {
-        portals: vec![portal_config(1)],
-        targets,
-        discovery_authentication: Authentication::NotRequired,
-        settings: Settings::default(),
-        port_numbers: PortNumbers::default(),
-    }
+    ServerConfig::new(vec![portal_config(1)], targets)
 }
 
 /// A portal on a free loopback port.
@@ -94,13 +88,9 @@ pub fn portal_config(group: u16) -> PortalConfig {
 
 /// A target that admits everyone on every portal.
 pub fn target_config(name: &str, luns: Vec<LunConfig>) -> TargetConfig {
-    TargetConfig {
-        portal_groups: PortalGroups::All,
-        redirect: None,
-        name: name.parse().unwrap(),
-        alias: None,
+    TargetConfig::new(
+        name.parse().unwrap(),
         luns,
-        authentication: Authentication::NotRequired,
-        access: AccessList::Everyone,
-    }
+        LoginPolicy::new(Authentication::NotRequired, AccessList::Everyone),
+    )
 }

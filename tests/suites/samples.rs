@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
+use lunkeep_target::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use lunkeep_target::image::{
     Access, BlockFile, CreateOptions, Disk, Environment, Format, OpenError, OpenErrorKind, decide,
 };

@@ -144,7 +144,4 @@ pub enum EncodeError {
         /// Name of the PDU.
         pdu: &'static str,
     },
-    /// A data digest was requested for mapped pages, which must be read into memory first.
-    #[error("cannot compute the data digest of a zero-copy read")]
-    DigestOfLent,
 }

@@ -40,8 +40,6 @@ pub mod scsi_command;
 #[doc(hidden)]
 pub mod scsi_response;
 #[doc(hidden)]
-pub mod segment;
-#[doc(hidden)]
 pub mod snack;
 #[cfg(test)]
 mod strategies;
@@ -53,8 +51,6 @@ mod testing;
 pub mod text;
 #[doc(hidden)]
 pub mod wire;
-
-use std::io;
 
 use bytes::Bytes;
 
@@ -73,17 +69,12 @@ pub use r2t::R2t;
 pub use reject::{Reject, RejectReason};
 pub use scsi_command::{ScsiCommand, TaskAttribute};
 pub use scsi_response::{Residual, ScsiResponse, ServiceResponse};
-pub use segment::{Data, MappedRange, Pages, Segment};
 pub use snack::{SnackKind, SnackRequest};
 pub use task_management::{
     TaskManagementFunction, TaskManagementRequest, TaskManagementResponse, TaskManagementResult,
 };
 pub use text::{TextRequest, TextResponse};
 pub use wire::WirePdu;
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::MappedRange as Lent;
 
 /// Length of the basic header segment.
 pub const BHS_LEN: usize = 48;
@@ -111,13 +102,13 @@ impl TargetTransferTag {
 
 /// A header with its additional header segments and data segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pdu<H, D = Bytes> {
+pub struct Pdu<H> {
     /// The typed header.
     pub header: H,
     /// Additional header segments, in wire order. Usually empty.
     pub ahs: Vec<Ahs>,
     /// The data segment without padding.
-    pub data: D,
+    pub data: Bytes,
 }
 
 impl<H> Pdu<H> {
@@ -125,29 +116,10 @@ impl<H> Pdu<H> {
     pub fn new(header: H) -> Self {
         Self::with_data(header, Bytes::new())
     }
-}
 
-impl<H, D> Pdu<H, D> {
     /// Creates a PDU with a data segment.
-    pub fn with_data(header: H, data: D) -> Self {
+    pub fn with_data(header: H, data: Bytes) -> Self {
         Self { header, ahs: Vec::new(), data }
-    }
-}
-
-impl<H> Pdu<H, Segment> {
-    /// Converts the data segment to an in-memory buffer, copying any memory-mapped file pages. The result has
-    /// the type of a received PDU.
-    ///
-    /// # Errors
-    /// As [`Pages::read`].
-    pub fn read(self) -> io::Result<Pdu<H>> {
-        Ok(Pdu { header: self.header, ahs: self.ahs, data: self.data.read()? })
-    }
-}
-
-impl<H> From<Pdu<H>> for Pdu<H, Segment> {
-    fn from(Pdu { header, ahs, data }: Pdu<H>) -> Self {
-        Self { header, ahs, data: data.into() }
     }
 }
 
@@ -202,6 +174,3 @@ pub type InitiatorPdu = Pdu<InitiatorHeader>;
 
 /// A PDU from a target.
 pub type TargetPdu = Pdu<TargetHeader>;
-
-/// A PDU that a target is sending. Its data may be mapped file pages instead of a buffer.
-pub type OutgoingPdu = Pdu<TargetHeader, Segment>;

@@ -1,6 +1,6 @@
 //! Encodes a PDU as three slices for one vectored write, without copying its data segment.
 
-use std::io::{self, IoSlice};
+use std::io::IoSlice;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -8,15 +8,14 @@ use smallvec::SmallVec;
 use super::digest::{DIGEST_LEN, Digests, crc32c};
 use super::error::EncodeError;
 use super::header::Header;
-use super::segment::{Data, Segment};
 use super::{Ahs, BHS_LEN, Pdu};
 use crate::limits::{AHS_LEN_MAX, DATA_SEGMENT_LEN_MAX};
 
 /// An encoded PDU.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WirePdu<D = Bytes> {
+pub struct WirePdu {
     head: SmallVec<[u8; BHS_LEN + DIGEST_LEN]>,
-    data: D,
+    data: Bytes,
     tail: Tail,
 }
 
@@ -55,13 +54,12 @@ pub const fn padding(len: usize) -> usize {
     len.wrapping_neg() & 3
 }
 
-impl<H: Header, D: Data> Pdu<H, D> {
+impl<H: Header> Pdu<H> {
     /// Encodes the PDU with its lengths, padding and digests. The data segment is shared, not copied.
     ///
     /// # Errors
-    /// Fails if a segment is too long for its length field or not allowed on this PDU, or if mapped pages
-    /// would need a data digest.
-    pub fn encode(&self, digests: Digests) -> Result<WirePdu<D>, EncodeError> {
+    /// Fails if a segment is too long for its length field or not allowed on this PDU.
+    pub fn encode(&self, digests: Digests) -> Result<WirePdu, EncodeError> {
         let pdu = self.header.name();
         let ahs_len: usize = self.ahs.iter().map(Ahs::wire_len).sum();
         if ahs_len > 0 && !self.header.has_ahs() {
@@ -92,16 +90,12 @@ impl<H: Header, D: Data> Pdu<H, D> {
             let digest = crc32c(&head).to_wire();
             head.extend_from_slice(&digest);
         }
-        let tail = if digests.data && len > 0 {
-            Tail::with_digest(self.data.bytes().ok_or(EncodeError::DigestOfLent)?)
-        } else {
-            Tail::of(len)
-        };
+        let tail = if digests.data && len > 0 { Tail::with_digest(&self.data) } else { Tail::of(len) };
         Ok(WirePdu { head, tail, data: self.data.clone() })
     }
 }
 
-impl<D: Data> WirePdu<D> {
+impl WirePdu {
     /// The length on the wire, in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -118,28 +112,9 @@ impl<D: Data> WirePdu<D> {
     /// the data digest. The last two may be empty.
     #[must_use]
     pub fn slices(&self) -> [IoSlice<'_>; 3] {
-        [IoSlice::new(&self.head), self.data.io_slice(), IoSlice::new(self.tail.as_slice())]
-    }
-}
-
-impl WirePdu<Segment> {
-    /// Whether the data is in mapped pages.
-    #[must_use]
-    pub fn is_lent(&self) -> bool {
-        matches!(self.data, Segment::Lent(_))
+        [IoSlice::new(&self.head), IoSlice::new(&self.data), IoSlice::new(self.tail.as_slice())]
     }
 
-    /// Copies any mapped data into memory and releases the pages.
-    ///
-    /// # Errors
-    /// As [`Pages::read`](super::Pages::read). The PDU is then unchanged.
-    pub fn read(&mut self) -> io::Result<()> {
-        self.data = self.data.clone().read()?.into();
-        Ok(())
-    }
-}
-
-impl WirePdu {
     /// Copies the whole PDU into one buffer.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {

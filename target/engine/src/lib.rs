@@ -6,6 +6,8 @@
 
 pub mod backend;
 #[doc(hidden)]
+pub mod faults;
+#[doc(hidden)]
 pub mod iscsi;
 #[doc(hidden)]
 pub mod limits;
@@ -18,6 +20,8 @@ pub mod store;
 pub mod tasks;
 #[doc(hidden)]
 pub mod telemetry;
+#[doc(hidden)]
+pub mod topology;
 
 use lunkeep_target_image::image;
 use lunkeep_target_protocol::{budget, device, session};

@@ -29,7 +29,7 @@ pub(super) fn of(manager: &Manager) -> String {
     text.single("sessions_begun_total", "counter", "Sessions that began.", totals.sessions_begun);
     let about = "Connections that failed, during or after login.";
     text.single("connections_failed_total", "counter", about, totals.connections_failed);
-    let faults = manager.server.rules().iter().filter(|fault| !fault.over).count();
+    let faults = manager.server.faults().iter().filter(|fault| !fault.over).count();
     text.single("faults", "gauge", "Active injected faults.", faults);
     text.head("erasures_total", "counter", "Erasures of a medium (FORMAT UNIT, SANITIZE) that ended.");
     text.value("erasures_total", &[("outcome", "done")], totals.erasures);

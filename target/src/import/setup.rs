@@ -9,10 +9,10 @@ use lunkeep_common::scsi::Lun as WireLun;
 
 use super::Report;
 use super::login::LoginKeys;
-pub(super) use crate::iscsi::access::Others;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::Serial;
+pub(super) use crate::topology::access::Others;
 
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Setup {

@@ -16,9 +16,6 @@ use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed, secret_file};
 use super::save::Saving;
 use super::state::Manager;
-use crate::iscsi::access::{Entry, Grant, Others, ReadOnly, Selector};
-use crate::iscsi::config::LunMap;
-use crate::iscsi::sources::Sources;
 use crate::server::{Excluded, SessionPolicy};
 use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
@@ -26,6 +23,9 @@ use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::plan::Plan;
 use crate::settings::secret;
 use crate::settings::spec::{Authentication, Credential, LunAddress};
+use crate::topology::access::{Entry, Grant, Others, ReadOnly, Selector};
+use crate::topology::config::LunMap;
+use crate::topology::sources::Sources;
 
 impl Manager {
     /// Puts the settings of `spec` in force, apart from its LUNs and portal groups.

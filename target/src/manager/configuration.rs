@@ -10,13 +10,13 @@ use lunkeep_common::name::IscsiName;
 
 use super::refusal::ApiError;
 use super::sync::lock;
-use crate::iscsi::target::LoginPolicy;
 use crate::settings::access::AccessRules;
 use crate::settings::login::LoginKeys;
 use crate::settings::lun::{Effect, LunOption, LunSettings};
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
+use crate::topology::target::LoginPolicy;
 use crate::volume::lun::PreparedLun;
 use crate::volume::open::server_config::login_policy;
 

@@ -16,7 +16,7 @@ use super::refusal::ApiError;
 use super::requests::iscsi_name;
 use super::state::Manager;
 use crate::device::Completion;
-use crate::server::faults::{Chance, Effect, FaultOperation, Rule, RuleStatus};
+use crate::server::faults::{Chance, Fault, FaultEffect, FaultOperation, FaultStatus};
 use crate::server::{FaultError, PowerCut};
 use crate::settings::spec::LunAddress;
 
@@ -38,7 +38,7 @@ impl Manager {
     }
 
     pub(crate) async fn faults(&self, _: model::Nothing) -> Result<model::Faults, ApiError> {
-        let faults = self.server.rules().iter().map(describe).collect();
+        let faults = self.server.faults().iter().map(describe).collect();
         Ok(model::Faults { allowed: self.configuration.active().faults, faults })
     }
 
@@ -48,7 +48,7 @@ impl Manager {
         if asked.session.is_some() {
             self.inventory.which(asked.session, None)?;
         }
-        let rule = Rule {
+        let rule = Fault {
             effect: effect(&asked)?,
             lun: lun.map(|Named { target, number, .. }| (target, number)),
             initiator: asked.initiator.as_deref().map(iscsi_name).transpose()?,
@@ -62,8 +62,8 @@ impl Manager {
             lasts: asked.seconds.map(Duration::from_secs),
         };
         check_selection(&rule)?;
-        let number = self.server.add_rule(rule)?;
-        let all = self.server.rules();
+        let number = self.server.add_fault(rule)?;
+        let all = self.server.faults();
         let added = all.iter().find(|fault| fault.number == number).map(describe);
         added.ok_or_else(|| ApiError::conflict("it was removed immediately"))
     }
@@ -155,14 +155,14 @@ impl From<FaultError> for ApiError {
     }
 }
 
-fn effect(asked: &model::AddFault) -> Result<Effect, ApiError> {
+fn effect(asked: &model::AddFault) -> Result<FaultEffect, ApiError> {
     match (asked.effect.as_str(), asked.milliseconds, asked.answer.as_deref()) {
-        ("delay", Some(time), None) => Ok(Effect::Delay(Duration::from_millis(time))),
-        ("error", None, Some(answer)) => self::answer(answer).map(Effect::Answer),
-        ("drop", None, None) => Ok(Effect::Drop),
-        ("lose-answer", None, None) => Ok(Effect::LoseAnswer),
-        ("corrupt", None, None) => Ok(Effect::Corrupt),
-        ("isolate", None, None) => Ok(Effect::Isolate),
+        ("delay", Some(time), None) => Ok(FaultEffect::Delay(Duration::from_millis(time))),
+        ("error", None, Some(answer)) => self::answer(answer).map(FaultEffect::Answer),
+        ("drop", None, None) => Ok(FaultEffect::Drop),
+        ("lose-answer", None, None) => Ok(FaultEffect::LoseAnswer),
+        ("corrupt", None, None) => Ok(FaultEffect::Corrupt),
+        ("isolate", None, None) => Ok(FaultEffect::Isolate),
         ("delay" | "error" | "drop" | "lose-answer" | "corrupt" | "isolate", ..) => Err(ApiError::malformed(
             "`delay` needs `milliseconds` and `error` needs `answer`; no other effect takes them",
         )),
@@ -173,12 +173,12 @@ fn effect(asked: &model::AddFault) -> Result<Effect, ApiError> {
 }
 
 /// Refuses a selection that the rule's effect would ignore, or that could never match.
-fn check_selection(rule: &Rule) -> Result<(), ApiError> {
+fn check_selection(rule: &Fault) -> Result<(), ApiError> {
     use FaultOperation::{Flush, Other, Reservation};
     let reason = match (&rule.effect, rule) {
         (
-            Effect::Isolate,
-            Rule {
+            FaultEffect::Isolate,
+            Fault {
                 initiator: Some(_),
                 lun: None,
                 operation: None,
@@ -190,8 +190,10 @@ fn check_selection(rule: &Rule) -> Result<(), ApiError> {
                 ..
             },
         ) if *chance == Chance::ALWAYS => return Ok(()),
-        (Effect::Isolate, _) => "`isolate` needs `initiator`, and takes only `portal` and `seconds` besides",
-        (Effect::Corrupt, Rule { operation: Some(Flush | Reservation | Other), .. }) => {
+        (FaultEffect::Isolate, _) => {
+            "`isolate` needs `initiator`, and takes only `portal` and `seconds` besides"
+        }
+        (FaultEffect::Corrupt, Fault { operation: Some(Flush | Reservation | Other), .. }) => {
             "`corrupt` applies only to the operations `read` and `write`"
         }
         _ => return Ok(()),
@@ -262,17 +264,17 @@ fn hexadecimal<const N: usize>(text: &str) -> Option<[u8; N]> {
 }
 
 /// Converts a fault to its API form.
-fn describe(RuleStatus { number, rule: fault, met, over }: &RuleStatus) -> model::Fault {
+fn describe(FaultStatus { number, fault, met, over }: &FaultStatus) -> model::Fault {
     let effect = match &fault.effect {
-        Effect::Delay(time) => format!("delay of {} ms", time.as_millis()),
-        Effect::Drop => "no answer".into(),
-        Effect::LoseAnswer => "lost answer".into(),
-        Effect::Corrupt => "corrupt data".into(),
-        Effect::Isolate => "isolation".into(),
-        Effect::Answer(Completion { sense: Some(sense), .. }) => {
+        FaultEffect::Delay(time) => format!("delay of {} ms", time.as_millis()),
+        FaultEffect::Drop => "no answer".into(),
+        FaultEffect::LoseAnswer => "lost answer".into(),
+        FaultEffect::Corrupt => "corrupt data".into(),
+        FaultEffect::Isolate => "isolation".into(),
+        FaultEffect::Answer(Completion { sense: Some(sense), .. }) => {
             format!("CHECK CONDITION, {sense}")
         }
-        Effect::Answer(completion) => STATUSES
+        FaultEffect::Answer(completion) => STATUSES
             .iter()
             .find(|(_, status)| *status == completion.status)
             .map_or_else(String::new, |(name, _)| (*name).to_owned()),

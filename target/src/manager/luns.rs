@@ -19,13 +19,13 @@ use super::temporary::{self, Part, source_of};
 use crate::backend::file::ParentFolders;
 use crate::device::{AccessState, MediumChange};
 use crate::image::Disk;
-use crate::iscsi::target::LunSetup;
 use crate::server::ChangeError;
 use crate::server::config::{PortalGroups, ReservationConfig, UnitConfig};
 use crate::settings::lun::LunSettings;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::LunAddress;
 use crate::store::medium::MediumState;
+use crate::topology::target::LunConfig;
 use crate::volume::change::online;
 use crate::volume::lun::{PreparedLun, gateway_of};
 use crate::volume::open::PendingLun;
@@ -206,7 +206,7 @@ impl Manager {
             let (address, config) =
                 (LunAddress { target: target.clone(), number }, self.configuration.current());
             let source = source_of(&self.inventory, &self.configuration, &config, (&address, &lun));
-            let apply = async { Ok(self.server.serve_lun(target, self.setup_of(&lun, number)).await?) };
+            let apply = async { Ok(self.server.add_lun(target, self.setup_of(&lun, number)).await?) };
             let unsaved = Saving::new(Some(true));
             let saving = request.map_or(&unsaved, |(_, saving)| saving);
             let edit = |spec: &mut ServeSpec| {
@@ -259,10 +259,10 @@ impl Manager {
         Ok(())
     }
 
-    /// Builds the `LunSetup` for `lun`. In `tgtd` mode, initiators identify a LUN by target ID and LUN
+    /// Builds the `LunConfig` for `lun`. In `tgtd` mode, initiators identify a LUN by target ID and LUN
     /// number, not by its stored identity. The reservation store is then wrapped to report a replaced image
     /// file as a different disk.
-    fn setup_of(&self, lun: &PreparedLun, number: u16) -> LunSetup {
+    fn setup_of(&self, lun: &PreparedLun, number: u16) -> LunConfig {
         let setup = lun.setup(number);
         if self.fallback_state.is_none() {
             return setup;
@@ -279,7 +279,7 @@ impl Manager {
             reservations,
             parameters: parameters.clone(),
         };
-        LunSetup { unit: Arc::new(unit), ..setup }
+        LunConfig { unit: Arc::new(unit), ..setup }
     }
 
     /// Checks that `opened` shares no identifier with a LUN that is now served.

@@ -20,12 +20,12 @@ use super::state::Manager;
 use super::sync::lock;
 use super::temporary::{Part, merge, origin, served};
 use crate::gateway::group::GroupStore;
-use crate::iscsi::access::Others;
 use crate::settings::config::edit::Editor;
 use crate::settings::group::Stored;
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::paths::absolute;
 use crate::settings::spec::LunAddress;
+use crate::topology::access::Others;
 
 /// How long a save waits for another save, a reload, or a running change to the same LUN or target.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

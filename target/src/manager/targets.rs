@@ -15,8 +15,6 @@ use super::requests::{authentication, free_number, iscsi_name, lun_settings, par
 use super::save::Saving;
 use super::state::Manager;
 use super::temporary::{self, Part, source_of};
-use crate::iscsi::sources::Sources;
-use crate::iscsi::target::TargetSetup;
 use crate::server::config::PortalGroups;
 use crate::server::{ChangeError, RemovedTarget};
 use crate::settings::access::AccessLists as _;
@@ -25,6 +23,8 @@ use crate::settings::model::{RULE_FLAGS, ServeSpec, needs_rule};
 use crate::settings::name;
 use crate::settings::spec::LunAddress;
 use crate::settings::spec::{Credential, alias};
+use crate::topology::sources::Sources;
+use crate::topology::target::TargetConfig;
 use crate::volume::open::PendingLun;
 use crate::volume::open::rbd::{Logins, hand_over};
 
@@ -203,7 +203,7 @@ impl Manager {
             let ServedTarget { alias, luns, portal_groups, redirect, .. } = target.clone();
             let luns = luns.iter().map(|(number, lun)| lun.setup(*number)).collect();
             let logins = self.configuration.login_policy(&target.access, &target.login)?;
-            let setup = TargetSetup { name: name.clone(), alias, luns, logins, portal_groups, redirect };
+            let setup = TargetConfig { name: name.clone(), alias, luns, logins, portal_groups, redirect };
             let (config, mut new) = (self.configuration.current(), target.spec());
             for (&number, lun) in &target.luns {
                 let address = LunAddress { target: name.clone(), number };
@@ -218,7 +218,7 @@ impl Manager {
             };
             let unsaved = Saving::new(Some(true));
             let saving = request.map_or(&unsaved, |(_, saving)| saving);
-            self.saved(saving, false, &edit, async { Ok(self.server.serve_target(setup).await?) }).await?;
+            self.saved(saving, false, &edit, async { Ok(self.server.add_target(setup).await?) }).await?;
             listen_for(&self.server, &self.configuration.active(), &target.access).await;
             self.inventory.targets().insert(name.clone(), target);
             for number in opened.keys() {

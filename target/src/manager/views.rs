@@ -253,14 +253,14 @@ impl Manager {
             // A timeout is not an error: the response then lists no events.
             let _ = tokio::time::timeout(patience, events.wait(after)).await;
         }
-        let mut found = events.entries_after(after);
+        let mut found = events.after(after);
         let last = found.last().map_or(after.min(events.last()), |event| event.number);
         let surplus = found.len().saturating_sub(request.limit.unwrap_or(usize::MAX));
         found.drain(..surplus);
         let events = found.into_iter().map(|event| model::Event {
             number: event.number,
             time: timestamp(event.time),
-            kind: event.kind.into(),
+            kind: event.kind.name().into(),
             subject: event.subject,
             initiator: event.initiator,
             text: event.text,

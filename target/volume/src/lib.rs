@@ -28,6 +28,6 @@ pub mod settings;
 #[doc(hidden)]
 pub mod volume;
 
-use lunkeep_target_engine::{backend, iscsi, server, store, tasks};
+use lunkeep_target_engine::{backend, iscsi, server, store, tasks, topology};
 use lunkeep_target_image::image;
 use lunkeep_target_protocol::device;

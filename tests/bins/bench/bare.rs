@@ -44,7 +44,7 @@ impl Load {
                         _ => return None,
                     };
                 }
-                "--block-size" => {
+                "--request-size" => {
                     let unit = if value.ends_with('M') { 1 << 20 } else { 1 << 10 };
                     load.block = value.trim_end_matches(['K', 'M']).parse::<usize>().ok()? * unit;
                 }
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn unsupported_loads_are_skipped() {
         let load = Load { writes: true, sequential: true, block: 1 << 20, depth: 8 };
-        assert_eq!(Load::from_flags("--pattern seqwrite --block-size 1M --queue-depth 8"), Some(load));
+        assert_eq!(Load::from_flags("--pattern seqwrite --request-size 1M --queue-depth 8"), Some(load));
         for flags in ["--pattern mixed", "--pattern randread --digests", "--pattern randread --sessions 16"] {
             assert_eq!(Load::from_flags(flags), None, "{flags}");
         }

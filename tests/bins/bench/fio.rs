@@ -22,7 +22,7 @@ pub(crate) fn measure(image: &Path, load: &Load, seconds: f64, limit: Duration) 
         .args(["--name=disk", "--output-format=json", "--ioengine=libaio", "--direct=1", "--time_based"])
         .args(["--norandommap", "--randrepeat=0", "--allow_file_create=0", "--lat_percentiles=1"])
         .args([format!("--rw={mode}"), format!("--sync={sync}"), format!("--runtime={:.0}ms", seconds * 1e3)])
-        .args([format!("--bs={}", flag("--block-size")), format!("--iodepth={}", flag("--queue-depth"))])
+        .args([format!("--bs={}", flag("--request-size")), format!("--iodepth={}", flag("--queue-depth"))])
         // fio treats a colon as a file name separator.
         .arg(format!("--filename={}", image.display().to_string().replace(':', "\\:")));
     let outcome = run(&mut command, limit);

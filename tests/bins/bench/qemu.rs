@@ -42,7 +42,7 @@ pub(crate) fn generate(settings: &Settings, load: &Load, url: &str) -> Value {
     let mut command = foreign::command("qemu-img");
     command
         .args(["bench", "-w", "--pattern=90", "-f", "raw", "-t", "directsync", url])
-        .args(["-s", flag("--block-size"), "-d", flag("--queue-depth")])
+        .args(["-s", flag("--request-size"), "-d", flag("--queue-depth")])
         .args([format!("-S{STEP}"), format!("-c{count}")]);
     // Allow for a disk with 50 writes per second.
     let text = run(&mut command, TIMEOUT + Duration::from_secs_f64(count / 50.0)).expect_success();

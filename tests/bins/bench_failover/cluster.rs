@@ -7,12 +7,12 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use lunkeep_initiator::limits::CLAIM_PAUSE;
-use lunkeep_initiator::node::control::{Order, Question, Reply};
-use lunkeep_initiator::node::daemon::control_socket;
-use lunkeep_initiator::node::journal::Record;
-use lunkeep_initiator::node::policy::Kind;
-use lunkeep_initiator::node::status::Status;
+use lunkeep_initiator_client::limits::CLAIM_PAUSE;
+use lunkeep_initiator_node::node_daemon::control::{AdminCommand, Reply, Request};
+use lunkeep_initiator_node::node_daemon::daemon::control_socket;
+use lunkeep_initiator_node::node_daemon::journal::Entry;
+use lunkeep_initiator_node::node_daemon::policy::EventKind;
+use lunkeep_initiator_node::node_daemon::status::Status;
 use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::random::Random;
 use lunkeep_tests::target::{Folder, Target};
@@ -129,10 +129,10 @@ impl Cluster {
         });
         let others: Vec<_> =
             (0..NAMES.len()).filter(|node| *node != owner).map(|node| self.events(node)).collect();
-        let steps = |from, old: &[Record]| split(Outage { from, to }, NAMES[owner], old, &others, next);
+        let steps = |from, old: &[Entry]| split(Outage { from, to }, NAMES[owner], old, &others, next);
         if fault == Fault::Move {
             let (old, records) = (self.events(owner), self.answers.of(epoch, 0));
-            let lost = |record: &Record| record.event == Kind::Lost && record.time * 1000 > records[0].at;
+            let lost = |record: &Entry| record.event == EventKind::Lost && record.time * 1000 > records[0].at;
             if old.iter().any(lost) {
                 return None;
             }
@@ -150,7 +150,8 @@ impl Cluster {
         if fault != Fault::Kill {
             self.wait("the old owner releases the group", |cluster| {
                 cluster.check();
-                let released = |record: &Record| record.event == Kind::Released && record.time * 1000 > begun;
+                let released =
+                    |record: &Entry| record.event == EventKind::Released && record.time * 1000 > begun;
                 cluster.events(owner).iter().any(released).then_some(())
             });
         }
@@ -161,7 +162,7 @@ impl Cluster {
     fn hand_over(&mut self, owner: usize) {
         let to = (owner + 1 + self.random.index(NAMES.len() - 1)) % NAMES.len();
         let told = self.random.index(NAMES.len());
-        let order = Question::Order(Order::Move { group: "data".into(), node: NAMES[to].into() });
+        let order = Request::Command(AdminCommand::Move { group: "data".into(), node: NAMES[to].into() });
         // Retry, because the move is refused while the destination is still cleaning up after its last claim.
         self.wait("the move command is accepted", |cluster| {
             let reply: Reply = serde_json::from_str(&cluster.ask(told, &order)?).ok()?;
@@ -184,7 +185,7 @@ impl Cluster {
 
     /// The owner and epoch according to `node`, provided that it reports all nodes as healthy.
     fn owner(&self, node: usize) -> Option<(usize, u32)> {
-        let status: Status = serde_json::from_str(&self.ask(node, &Question::Status)?).ok()?;
+        let status: Status = serde_json::from_str(&self.ask(node, &Request::Status)?).ok()?;
         let group = status.group("data")?;
         let well = status.nodes.iter().all(|node| node.state == "member")
             && group.nodes.iter().all(|share| share.fitness == "able")
@@ -194,13 +195,13 @@ impl Cluster {
     }
 
     /// A node's recent events.
-    fn events(&self, node: usize) -> Vec<Record> {
-        let lines = self.ask(node, &Question::Events { follow: false }).unwrap_or_default();
+    fn events(&self, node: usize) -> Vec<Entry> {
+        let lines = self.ask(node, &Request::Events { follow: false }).unwrap_or_default();
         lines.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
 
     /// Sends a request to a node's control socket. Returns `None` if there is no response.
-    fn ask(&self, node: usize, question: &Question) -> Option<String> {
+    fn ask(&self, node: usize, question: &Request) -> Option<String> {
         let state = self.folder.file("state").join("failovers").join(NAMES[node]);
         let mut stream = UnixStream::connect(control_socket(&state)).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(1))).ok()?;

@@ -1,7 +1,7 @@
 //! Splits a failover into steps, using the nodes' events and the writers' results.
 
-use lunkeep_initiator::node::journal::Record;
-use lunkeep_initiator::node::policy::Kind;
+use lunkeep_initiator_node::node_daemon::journal::Entry;
+use lunkeep_initiator_node::node_daemon::policy::EventKind;
 
 /// The fault injected into the LUN's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,25 +57,27 @@ pub(crate) struct Outage {
 pub(crate) fn split(
     outage: Outage,
     name: &str,
-    old: &[Record],
-    others: &[Vec<Record>],
+    old: &[Entry],
+    others: &[Vec<Entry>],
     epoch: u32,
 ) -> Option<Steps> {
-    let find = |records: &[Record], kind: Kind, detail: &str| {
+    let find = |records: &[Entry], kind: EventKind, detail: &str| {
         let since = records.iter().filter(|record| record.time * 1000 + 1000 > outage.from);
         let found =
             since.into_iter().find(|record| record.event == kind && record.detail.starts_with(detail));
         found.map(|record| (record.time * 1000, record.detail.clone()))
     };
     let claim = format!("epoch {epoch}");
-    let (new, (claimed, _)) = others.iter().find_map(|new| Some((new, find(new, Kind::Claimed, &claim)?)))?;
-    let (claiming, _) = find(new, Kind::Claiming, "")?;
-    let (_, took) = find(new, Kind::ClaimTook, "")?;
+    let (new, (claimed, _)) =
+        others.iter().find_map(|new| Some((new, find(new, EventKind::Claimed, &claim)?)))?;
+    let (claiming, _) = find(new, EventKind::Claiming, "")?;
+    let (_, took) = find(new, EventKind::ClaimTook, "")?;
     // Use the earliest failure detection on any node, because the new owner may have learned of the failure
     // from a peer. A planned move has no detection step, and a failure has no release step.
-    let silent = others.iter().filter_map(|other| find(other, Kind::Silent, name)).map(|(at, _)| at).min();
+    let silent =
+        others.iter().filter_map(|other| find(other, EventKind::Silent, name)).map(|(at, _)| at).min();
     let silent = silent.unwrap_or(outage.from);
-    let released = find(old, Kind::Released, "").map_or(silent, |(at, _)| at).min(claiming);
+    let released = find(old, EventKind::Released, "").map_or(silent, |(at, _)| at).min(claiming);
     let record = microseconds(&took, "record").min(claimed.saturating_sub(claiming));
     // Events have millisecond resolution, so a step may appear to start before the previous one.
     let mut at = outage.from;
@@ -97,18 +99,18 @@ fn microseconds(took: &str, step: &str) -> u64 {
 mod tests {
     use super::*;
 
-    fn told(time: u64, event: Kind, detail: &str) -> Record {
-        Record { time, node: "b".into(), event, group: None, resource: None, detail: detail.into() }
+    fn told(time: u64, event: EventKind, detail: &str) -> Entry {
+        Entry { time, node: "b".into(), event, group: None, resource: None, detail: detail.into() }
     }
 
     #[test]
     fn steps_add_up_to_outage() {
         let new = [
-            told(500, Kind::Claiming, ""),
-            told(2000, Kind::Silent, "a"),
-            told(2003, Kind::Claiming, ""),
-            told(2013, Kind::ClaimTook, "look 900 us, fence 4000 us, record 2500 us"),
-            told(2013, Kind::Claimed, "epoch 7"),
+            told(500, EventKind::Claiming, ""),
+            told(2000, EventKind::Silent, "a"),
+            told(2003, EventKind::Claiming, ""),
+            told(2013, EventKind::ClaimTook, "look 900 us, fence 4000 us, record 2500 us"),
+            told(2013, EventKind::Claimed, "epoch 7"),
         ];
         let outage = Outage { from: 1_000_500, to: 2_020_000 };
         let others = [vec![], new.to_vec()];
@@ -117,7 +119,7 @@ mod tests {
         assert_eq!(steps.iter().sum::<u64>(), outage.to - outage.from);
         assert_eq!(split(outage, "a", &[], &others, 8), None, "somebody else's claim");
 
-        let others = [vec![told(1990, Kind::Silent, "a")], new[2..].to_vec()];
+        let others = [vec![told(1990, EventKind::Silent, "a")], new[2..].to_vec()];
         let steps = split(outage, "a", &[], &others, 7).unwrap();
         assert_eq!(
             steps[..3],
@@ -125,7 +127,7 @@ mod tests {
             "wrong steps when only a peer of the new owner detected the failure"
         );
 
-        let old = [told(1004, Kind::Released, "")];
+        let old = [told(1004, EventKind::Released, "")];
         let steps = split(outage, "a", &old, &others[1..], 7).unwrap();
         assert_eq!(steps[..3], [0, 3500, 999_000], "a hand-over begins with the release");
     }

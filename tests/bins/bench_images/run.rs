@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use lunkeep_target::engine::{HostEnvironment, HostFile};
+use lunkeep_target::backend::file::{HostEnvironment, HostFile};
 use lunkeep_target::image::{Access, Disk, Environment, Format};
 use lunkeep_tests::foreign;
 use rustix::fs::{Advice, fadvise};

@@ -169,7 +169,7 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 fn session(url: &str, folder: &Path, load: (&str, u32, u32, bool), time: u32) -> Round {
     let mut command = Command::new(beside("lunkeep-initiator"));
     command.args(["bench", url, "--json", "--warmup", "0.5", "--time", &time.to_string()]);
-    command.args(["--block-size", &load.1.to_string(), "--queue-depth", &load.2.to_string()]);
+    command.args(["--request-size", &load.1.to_string(), "--queue-depth", &load.2.to_string()]);
     command
         .args(["--pattern", if load.3 { "randread" } else { "seqread" }, "--state"])
         .arg(folder.join("state"));

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use lunkeep_common::login::initiator_side::EstablishedLogin;
 use lunkeep_common::login::{ConnectionParameters, Offer, SessionParameters};
 use lunkeep_common::name::{Cid, InitiatorPort, Isid, PortalGroupTag, TargetPort, Tsih};
-use lunkeep_common::pdu::{Digests, FrameLimits, Framer, Segment, TargetPdu, WirePdu};
+use lunkeep_common::pdu::{Digests, FrameLimits, Framer, TargetPdu, WirePdu};
 use lunkeep_common::scsi::persistent::{Key, ReservationType};
 use lunkeep_common::scsi::{Lun, Status};
 use lunkeep_common::serial::{CmdSn, StatSn};
@@ -110,7 +110,7 @@ struct Target {
 
 /// The counted code: processes the received bytes, and returns the encoded PDUs to send.
 #[inline(never)]
-fn counted_target(target: &mut Target, received: &[Bytes]) -> Vec<WirePdu<Segment>> {
+fn counted_target(target: &mut Target, received: &[Bytes]) -> Vec<WirePdu> {
     for bytes in received {
         target.framer.push(bytes);
         while let Some(pdu) = target.framer.next_pdu().expect("our initiator sends sound PDUs") {

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use lunkeep_target::server::config::ColdResetPolicy;
-use lunkeep_target::server::faults::{Chance, Effect, Rule};
+use lunkeep_target::server::faults::{Chance, Fault, FaultEffect};
 use lunkeep_tests::random::{self, Random};
 
 use super::*;
@@ -176,8 +176,8 @@ fn commands_that_race_with_a_function_are_answered_first_or_never() {
 #[test]
 fn delayed_commands_are_answered_first_or_never() {
     let server = server();
-    let rule = Rule {
-        effect: Effect::Delay(Duration::from_millis(1)),
+    let rule = Fault {
+        effect: FaultEffect::Delay(Duration::from_millis(1)),
         lun: None,
         initiator: None,
         operation: None,
@@ -189,7 +189,7 @@ fn delayed_commands_are_answered_first_or_never() {
         times: None,
         lasts: None,
     };
-    server.handle().add_rule(rule).unwrap();
+    server.handle().add_fault(rule).unwrap();
     race("aborts::delayed", &server);
 }
 

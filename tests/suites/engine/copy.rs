@@ -232,15 +232,7 @@ fn invalid_segment_prevents_whole_copy() {
 fn masked_bench() -> InProcess {
     let server = serve_with(|config| {
         let unit = config.targets[0].luns[1].unit.clone();
-        config.targets.push(TargetConfig {
-            portal_groups: PortalGroups::All,
-            redirect: None,
-            name: OTHER.parse().unwrap(),
-            alias: None,
-            luns: vec![LunConfig { number: 3, unit }],
-            authentication: Authentication::NotRequired,
-            access: AccessList::Everyone,
-        });
+        config.targets.push(target_config(OTHER, vec![LunConfig::new(3, unit)]));
     });
     server.disks.iter().for_each(|disk| disk.open());
     server

@@ -4,8 +4,8 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use lunkeep_target::backend::file::HostFile;
 use lunkeep_target::device::SavedParameters;
-use lunkeep_target::engine::HostFile;
 use lunkeep_target::image::CreateOptions;
 use lunkeep_target::limits::LONG_WRITES_MAX;
 use lunkeep_target::store::{ParameterStore, StoreError};

@@ -26,14 +26,15 @@ use std::time::Duration;
 use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::{IscsiName, Isid, PortalGroupTag};
 use lunkeep_common::pdu::InitiatorHeader;
-use lunkeep_target::engine::config::{
-    AccessList, Announce, LunConfig, PortalConfig, PortalGroups, ReservationConfig, ServerConfig,
-    TargetConfig, UnitConfig,
-};
-use lunkeep_target::engine::{HostEnvironment, Server, StartError};
+use lunkeep_target::backend::file::HostEnvironment;
 use lunkeep_target::image::{Access, Disk, Environment, Format, MemoryFile};
 use lunkeep_target::server::config::IoConfig;
+use lunkeep_target::server::config::{
+    AccessList, Announce, LoginPolicy, LunConfig, LunMap, PortalConfig, PortalGroups, ReservationConfig,
+    ServerConfig, TargetConfig, UnitConfig,
+};
 use lunkeep_target::server::counters::Operation;
+use lunkeep_target::server::{Server, StartError};
 use lunkeep_target::store::MemoryParameters;
 use lunkeep_tests::gated_disk::GatedDisk;
 use lunkeep_tests::in_process::{InProcess, memory_disk, portal_config, server_config, target_config};
@@ -82,6 +83,10 @@ fn config(disks: &[Arc<GatedDisk>]) -> ServerConfig {
     server_config(vec![target_config(TARGET, luns)])
 }
 
+fn only(initiator: IscsiName, map: Option<LunMap>) -> LoginPolicy {
+    LoginPolicy::new(Authentication::NotRequired, AccessList::Only([(initiator, map)].into()))
+}
+
 fn portal(announce: Option<Announce>) -> PortalConfig {
     PortalConfig { announce, ..portal_config(1) }
 }
@@ -91,7 +96,7 @@ fn lun(number: u16, disk: Arc<dyn Disk>) -> LunConfig {
     let naa = vec![0x30, 0, 0, 0, 0, 0, 0, last];
     let device = unit::device(&*disk, naa, format!("TEST{number}"));
     let (reservations, parameters) = (ReservationConfig::in_memory(), Arc::new(MemoryParameters::default()));
-    LunConfig { number, unit: Arc::new(UnitConfig { device, disk, reservations, parameters }) }
+    LunConfig::new(number, Arc::new(UnitConfig { device, disk, reservations, parameters }))
 }
 
 /// Sends a one-block WRITE with immediate data, and returns its task tag. The write stalls until the test
@@ -343,18 +348,8 @@ fn discovery_uses_announced_address_and_access_list() {
     let hidden: IscsiName = "iqn.2024-01.invalid.lunkeep:hidden".parse().unwrap();
     let server = serve_with(|config| {
         config.portals = vec![portal(Some(Announce { host: "storage.example".into(), port: Some(13260) }))];
-        config.targets.push(TargetConfig {
-            portal_groups: PortalGroups::All,
-            redirect: None,
-            name: hidden.clone(),
-            alias: None,
-            luns: Vec::new(),
-            authentication: Authentication::NotRequired,
-            access: AccessList::Only(BTreeMap::from([(
-                "iqn.2024-01.invalid.lunkeep:friend".parse().unwrap(),
-                None,
-            )])),
-        });
+        let friend = "iqn.2024-01.invalid.lunkeep:friend".parse().unwrap();
+        config.targets.push(TargetConfig::new(hidden.clone(), Vec::new(), only(friend, None)));
     });
     let mut peer = Peer::connect(server.portal());
     let keys = [("InitiatorName", lunkeep_tests::wire::INITIATOR), ("SessionType", "Discovery")];
@@ -381,7 +376,7 @@ fn initiator_lun_map_renumbers_and_hides_luns() {
     let server = serve_with(|config| {
         let map = BTreeMap::from([(7, 1)]);
         let initiator = lunkeep_tests::wire::INITIATOR.parse().unwrap();
-        config.targets[0].access = AccessList::Only(BTreeMap::from([(initiator, Some(map))]));
+        config.targets[0].logins = only(initiator, Some(map));
     });
     server.disks[1].open();
     let mut peer = Peer::login(server.portal(), TARGET, 1);
@@ -410,7 +405,7 @@ fn target_cannot_export_same_logical_unit_twice() {
     let server = serve();
     let mut twice = config(&server.disks);
     let unit = twice.targets[0].luns[0].unit.clone();
-    twice.targets[0].luns.push(LunConfig { number: 9, unit });
+    twice.targets[0].luns.push(LunConfig::new(9, unit));
     let error = server.runtime.block_on(Server::start(twice)).unwrap_err();
     assert!(matches!(error, StartError::UnitTwice { second: 9, .. }), "{error}");
 }

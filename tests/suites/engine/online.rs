@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use lunkeep_common::name::Tsih;
+use lunkeep_target::backend::SwappableDisk;
 use lunkeep_target::device::MediumChange;
-use lunkeep_target::engine::{ChangeError, LoggedOut, Medium, RemovedLun, SessionSelector};
+use lunkeep_target::server::{ChangeError, LoggedOut, RemovedLun, SessionSelector};
 
 use super::*;
 
@@ -33,7 +34,7 @@ fn change_medium(
 /// Swaps `disk` into LUN 2.
 fn swap_medium(
     server: &InProcess,
-    medium: &Arc<Medium>,
+    medium: &Arc<SwappableDisk>,
     change: MediumChange,
     disk: Arc<dyn Disk>,
 ) -> Result<(), ChangeError> {
@@ -45,8 +46,8 @@ fn swap_medium(
 }
 
 /// A test server whose disks do not stall writes, with a swappable disk as LUN 2.
-fn open_with_medium(removable: bool) -> (InProcess, Arc<Medium>) {
-    let medium = Arc::new(Medium::new(memory_disk()));
+fn open_with_medium(removable: bool) -> (InProcess, Arc<SwappableDisk>) {
+    let medium = Arc::new(SwappableDisk::new(memory_disk()));
     let disk: Arc<dyn Disk> = medium.clone();
     let server = serve_with(|config| {
         let mut config_of_it = lun(2, disk);
@@ -100,18 +101,7 @@ fn response(peer: &mut Peer) -> (u8, Option<(u8, u8, u8)>) {
 
 /// Serves `disk` as LUN 0 of another target.
 fn other_target(config: &mut ServerConfig, disk: Arc<dyn Disk>) {
-    let TargetConfig { authentication, access, .. } = &config.targets[0];
-    let (authentication, access) = (authentication.clone(), access.clone());
-    let luns = vec![lun(0, disk)];
-    config.targets.push(TargetConfig {
-        portal_groups: PortalGroups::All,
-        redirect: None,
-        name: OTHER.parse().unwrap(),
-        alias: None,
-        luns,
-        authentication,
-        access,
-    });
+    config.targets.push(target_config(OTHER, vec![lun(0, disk)]));
 }
 
 #[test]
@@ -351,7 +341,7 @@ fn lun_removed_from_one_target_stays_available_in_other_target() {
     server.disks.iter().for_each(|disk| disk.open());
     let (mut peer, other) = (server.login(1), OTHER.parse::<IscsiName>().unwrap());
     assert!(peer.is_ready(5));
-    let again = LunConfig { number: 3, unit: shared.unit.clone() };
+    let again = LunConfig::new(3, shared.unit.clone());
     server.runtime.block_on(server.handle().add_lun(&other, again)).unwrap();
     assert_eq!(sense(&mut peer, 5), Some(INQUIRY_CHANGED), "a new target port must raise a unit attention");
     assert_eq!(sense(&mut peer, 5), None);

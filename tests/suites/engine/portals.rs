@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use lunkeep_target::engine::config::Redirect;
+use lunkeep_target::server::config::Redirect;
 use lunkeep_tests::wire::INITIATOR;
 
 use super::*;
@@ -15,15 +15,7 @@ fn restricted() -> (InProcess, SocketAddr, SocketAddr) {
     let server = serve_with(|config| {
         config.portals.push(PortalConfig { group: PortalGroupTag(2), ..portal(None) });
         let luns = vec![config.targets[0].luns[0].clone()];
-        config.targets.push(TargetConfig {
-            name: OTHER.parse().unwrap(),
-            alias: None,
-            luns,
-            authentication: Authentication::NotRequired,
-            access: AccessList::Everyone,
-            portal_groups: PortalGroups::All,
-            redirect: None,
-        });
+        config.targets.push(target_config(OTHER, luns));
         config.targets[0].portal_groups = PortalGroups::Only(BTreeSet::from([PortalGroupTag(2)]));
     });
     let portals = server.portals.clone();
@@ -133,15 +125,7 @@ fn target_without_portal_is_rejected() {
     config.targets[0].portal_groups = nowhere.clone();
     let error = server.runtime.block_on(Server::start(config)).unwrap_err();
     assert!(matches!(error, StartError::NoPortalOfTarget { .. }), "{error}");
-    let late = TargetConfig {
-        name: OTHER.parse().unwrap(),
-        alias: None,
-        luns: Vec::new(),
-        authentication: Authentication::NotRequired,
-        access: AccessList::Everyone,
-        portal_groups: nowhere,
-        redirect: None,
-    };
+    let late = TargetConfig { portal_groups: nowhere, ..target_config(OTHER, Vec::new()) };
     let handle = server.handle();
     let error = server.runtime.block_on(handle.add_target(late)).unwrap_err();
     assert!(error.to_string().contains("no portal"), "{error}");

@@ -4,7 +4,7 @@ use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
-use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders, host_parents};
+use lunkeep_target::backend::file::{HostEnvironment, HostFile, ParentFolders, host_parents};
 use lunkeep_target::image::{Access, BlockFile, ChildOptions, CreateOptions, Disk, Environment, Format};
 
 const MIB: u64 = 1 << 20;

@@ -6,7 +6,7 @@ use std::io::{IoSlice, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 
-use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
+use lunkeep_target::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use lunkeep_target::image::{Access, CreateOptions, Disk, Environment, Format};
 use lunkeep_tests::foreign;
 

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
+use lunkeep_target::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use lunkeep_target::image::{Access, Disk, Environment, Format};
 use lunkeep_tests::process::run;
 use lunkeep_tests::{foreign, report};

@@ -64,7 +64,7 @@ fn target(args: &[&str], paths: &[&Path]) {
 /// bitmap byte in which a run of set bits ends: for a child with sectors 346 to 354, it returns zeros for the
 /// parent's sectors 355 to 359.
 fn write_randomly(path: &Path, size: u64, random: &mut Random) {
-    use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
+    use lunkeep_target::backend::file::{HostEnvironment, HostFile, ParentFolders};
     use lunkeep_target::image::{Access, Environment, Format};
     let env: std::sync::Arc<dyn Environment> = std::sync::Arc::new(HostEnvironment);
     let file = HostFile::open(path, Access::ReadWrite).unwrap();

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use lunkeep_target::engine::{HostEnvironment, HostFile};
+use lunkeep_target::backend::file::{HostEnvironment, HostFile};
 use lunkeep_target::image::{Access, Disk, Environment, Format, OpenError, OpenErrorKind};
 use lunkeep_tests::random::{Random, seed};
 use lunkeep_tests::{foreign, report};

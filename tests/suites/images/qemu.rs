@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::sync::Arc;
 
-use lunkeep_target::engine::{HostEnvironment, HostFile};
+use lunkeep_target::backend::file::{HostEnvironment, HostFile};
 use lunkeep_target::image::{Access, BlockFile, Disk, Environment, Format};
 use lunkeep_tests::content::{assert_same, sparse_disk};
 use lunkeep_tests::foreign;

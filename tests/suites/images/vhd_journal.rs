@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::{fs, io};
 
-use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
+use lunkeep_target::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use lunkeep_target::image::{Access, Environment, Format};
 use lunkeep_tests::target::Folder;
 use uuid::Uuid;

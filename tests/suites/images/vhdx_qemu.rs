@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::Arc;
 
-use lunkeep_target::engine::{HostEnvironment, HostFile};
+use lunkeep_target::backend::file::{HostEnvironment, HostFile};
 use lunkeep_target::image::{Access, BlockFile, CreateOptions, Disk, Environment, Format, Severity};
 use lunkeep_tests::foreign;
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use lunkeep_target::engine::HostFile;
+use lunkeep_target::backend::file::HostFile;
 use lunkeep_target::image::Access;
 use lunkeep_tests::{foreign, scratch};
 use serde_json::Value;

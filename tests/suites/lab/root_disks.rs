@@ -22,7 +22,7 @@ fn acquire_disk(lab: &Lab, number: u32, victim: Option<u32>) {
     let pr = |action: &str, arguments: &[&str]| {
         lab.initiator([&["pr", action, "--state", &state, "--key", &key], arguments, &[&url]].concat());
     };
-    pr("register", &["--also", &host(number)]);
+    pr("register", &["--also-port", &host(number)]);
     match victim.map(|victim| victim.to_string()) {
         None => pr("reserve", &["--type", "wero"]),
         Some(victim) => pr("preempt", &["--type", "wero", "--abort", "--victim", &victim]),

@@ -13,9 +13,9 @@ use lunkeep_common::name::{IscsiName, Isid};
 use lunkeep_common::scsi::Lun;
 use lunkeep_initiator::iscsi::engine::{Config, Error, Initiator, LunHandle, Session};
 use lunkeep_initiator::iscsi::session::Timing;
-use lunkeep_target::engine::config::{LunConfig, ReservationConfig, ServerConfig, Settings, UnitConfig};
 use lunkeep_target::image::Disk;
 use lunkeep_target::server::config::IoConfig;
+use lunkeep_target::server::config::{LunConfig, ReservationConfig, ServerConfig, Settings, UnitConfig};
 use lunkeep_target::store::MemoryParameters;
 use lunkeep_tests::counting_disk::{CountingDisk, TAG_LEN, Tag};
 use lunkeep_tests::faulty_relay::{Faults, FaultyRelay, Without};
@@ -78,10 +78,7 @@ fn config(disk: &Arc<CountingDisk>) -> ServerConfig {
         ..settings.offer
     };
     settings.session.recovery_interval = Duration::from_millis(100);
-    ServerConfig {
-        settings,
-        ..server_config(vec![target_config(TARGET, vec![LunConfig { number: 0, unit }])])
-    }
+    ServerConfig { settings, ..server_config(vec![target_config(TARGET, vec![LunConfig::new(0, unit)])]) }
 }
 
 fn initiator(plan: Plan, initial_r2t: bool) -> Initiator {

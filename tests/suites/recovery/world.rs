@@ -394,7 +394,7 @@ impl World {
     fn transmit_down(&mut self, at: usize) -> bool {
         let Some(wire) = self.wires.get_mut(at) else { return false };
         let Some(pdu) = self.target.poll_transmit(wire.cid) else { return false };
-        wire.down.push_back(raw(pdu.read().unwrap().encode(Digests::NONE).unwrap().to_bytes()));
+        wire.down.push_back(raw(pdu.encode(Digests::NONE).unwrap().to_bytes()));
         true
     }
 

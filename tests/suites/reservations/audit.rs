@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunkeep_target::engine::config::{ReservationConfig, Settings};
+use lunkeep_target::server::config::{ReservationConfig, Settings};
 use lunkeep_target::store::{AuditTrail, FileState, Naa};
 use lunkeep_tests::wire::{Frame, INITIATOR, opcode};
 use serde_json::Value;

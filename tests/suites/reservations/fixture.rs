@@ -4,9 +4,9 @@ use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
-use lunkeep_target::engine::config::{LunConfig, ReservationConfig, ServerConfig, Settings, UnitConfig};
 use lunkeep_target::image::Disk;
 use lunkeep_target::server::config::IoConfig;
+use lunkeep_target::server::config::{LunConfig, ReservationConfig, ServerConfig, Settings, UnitConfig};
 use lunkeep_target::store::{FileState, MemoryParameters, Naa};
 use lunkeep_tests::gated_disk::GatedDisk;
 use lunkeep_tests::in_process::{InProcess, memory_disk, portal_config, server_config, target_config};
@@ -89,8 +89,7 @@ impl FencingServer {
         }
         let units: Vec<_> = units.into_iter().map(Arc::new).collect();
         let target = |(turned, name): (bool, &&str)| {
-            let lun =
-                |number| LunConfig { number, unit: units[usize::from(number ^ u16::from(turned))].clone() };
+            let lun = |number| LunConfig::new(number, units[usize::from(number ^ u16::from(turned))].clone());
             target_config(name, (0..2).map(lun).collect())
         };
         let config = ServerConfig {

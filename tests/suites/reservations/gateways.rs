@@ -21,8 +21,8 @@ use lunkeep_common::name::PortalGroupTag;
 use lunkeep_common::scsi::target_port_groups::AccessState as GroupState;
 use lunkeep_target::device::reservation::Record;
 use lunkeep_target::device::{AccessState, PortGroup};
-use lunkeep_target::engine::config::{ReservationConfig, Settings};
 use lunkeep_target::image::{BlockStatus, Disk, DiskError, Geometry};
+use lunkeep_target::server::config::{ReservationConfig, Settings};
 use lunkeep_target::store::{
     ClaimStore, Follower, GatewayUnit, LunStateError, LunStateStore, MemberId, MemoryParameters, MemoryState,
     Notice, Ownership, Version,

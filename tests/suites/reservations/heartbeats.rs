@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lunkeep_target::device::reservation::Record;
-use lunkeep_target::engine::config::ReservationConfig;
+use lunkeep_target::server::config::ReservationConfig;
 use lunkeep_target::store::{AuditTrail, LunStateError, LunStateStore, MemoryState, Version};
 
 use super::fence::{assert_waits, begin_basic, begin_write, response};

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lunkeep_target::device::reservation::Record;
-use lunkeep_target::engine::config::{ReservationConfig, Settings};
+use lunkeep_target::server::config::{ReservationConfig, Settings};
 use lunkeep_target::store::{LunStateError, LunStateStore, MemoryState, Version};
 
 use super::fence::assert_write_conflicts;

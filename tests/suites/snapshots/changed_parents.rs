@@ -504,7 +504,7 @@ fn as_from_earlier_release(folder: &Folder, images: &[&str]) {
 
 #[test]
 fn any_writable_open_records_the_checksum() {
-    use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
+    use lunkeep_target::backend::file::{HostEnvironment, HostFile, ParentFolders};
     use lunkeep_target::image::{Access, Environment, Format};
     use std::sync::Arc;
 

@@ -4,7 +4,7 @@ use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
-use lunkeep_target::engine::{HostEnvironment, HostFile, ParentFolders};
+use lunkeep_target::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use lunkeep_target::image::{Access, BlockFile, Disk, Environment, Format};
 
 pub(crate) const MIB: usize = 1 << 20;

@@ -11,8 +11,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::layers::{SourceFile, first_segments, tokens};
 
-const LAYERS: [&str; 10] =
-    ["backend", "http", "iscsi", "lun", "manager", "reactor", "server", "settings", "telemetry", "volume"];
+const LAYERS: [&str; 11] = [
+    "backend",
+    "http",
+    "iscsi",
+    "lun",
+    "manager",
+    "reactor",
+    "server",
+    "settings",
+    "telemetry",
+    "topology",
+    "volume",
+];
 
 type Imports = BTreeMap<String, BTreeSet<String>>;
 

@@ -13,9 +13,9 @@ const ORDER: [(&str, &str); 9] = [
     ),
     ("target/image", "limits image"),
     ("target/protocol", "limits budget device session"),
-    ("target/engine", "limits tasks reactor telemetry store backend lun iscsi server"),
+    ("target/engine", "limits tasks reactor telemetry store backend lun faults topology iscsi server"),
     ("target/volume", "limits ceph gateway settings volume"),
-    ("target", "limits engine embedded import manager http cli"),
+    ("target", "limits embedded import manager http cli"),
     (
         "initiator/client",
         "limits random tasks keys commands session io delivery claim lock membership redirect engine block nbd \

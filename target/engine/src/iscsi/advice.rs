@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use lunkeep_common::name::IscsiName;
 
-use super::access::Rules;
 use super::shared::Shared;
-use super::sources::Sources;
 use crate::image::advice::shell;
+use crate::topology::access::Rules;
+use crate::topology::sources::Sources;
 
 /// A suffix for the log message of a refused login to `target`, or to discovery. It is empty if the server has
 /// no control command.

@@ -7,20 +7,20 @@ use std::time::Instant;
 use bytes::Bytes;
 use lunkeep_common::scsi::{Lun, Status};
 
-use super::faults::{IncomingCommand, Injected};
 use super::session::SessionHandle;
 use super::sessions::Sessions;
-use super::view::ViewState;
 use crate::device::scan::Scan;
 use crate::device::{
     self, AbortedTask, Command, Completion, CopyTotals, LogicalUnit, MediaFailure, MediaOp, MediaReply,
     NexusId, Resumed, Step, TaskId, absent,
 };
+use crate::faults::{IncomingCommand, Injected};
 use crate::lun::context::now_ms;
 use crate::lun::error::RequestError;
 use crate::lun::unit::{Transport, Unit, Waits};
 use crate::lun::{copy, erase, request, reservations};
 use crate::session::{ScsiRequest, TaskHandle};
+use crate::topology::view::ViewState;
 
 const INQUIRY: u8 = 0x12;
 const PERSISTENT_RESERVE_IN: u8 = 0x5e;

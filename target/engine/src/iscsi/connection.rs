@@ -17,7 +17,6 @@ use tokio::time::Sleep;
 use tracing::Instrument;
 
 use super::busy_poll::{BusyPoll, Next};
-use super::faults::{InjectedConnectionFault, InjectedDelay};
 use super::login::{self, Established, LoginFailure};
 use super::logins::LoginSlot;
 use super::session::{Link, SessionHandle};
@@ -26,6 +25,7 @@ use super::trace::Route;
 use super::transmit::TransmitBuffer;
 use super::wire::Wire;
 use super::{dispatch, lifecycle};
+use crate::faults::{InjectedConnectionFault, InjectedDelay};
 use crate::reactor::Socket;
 use crate::session::ConnectionFault;
 

@@ -10,8 +10,8 @@ use lunkeep_common::text::address::{DiscoveredTarget, TargetAddress};
 
 use super::advice;
 use super::shared::{BoundPortal, Shared};
-use super::target::Target;
 use crate::session::{Directory, SendTargets};
+use crate::topology::target::Target;
 
 /// Answers SendTargets requests for one connection.
 #[derive(Debug)]

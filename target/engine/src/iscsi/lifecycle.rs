@@ -15,7 +15,7 @@ use crate::device::TaskId;
 use crate::lun::unit::{Draining, Ended};
 use crate::session::{LogoutEnds, LostTask, Session};
 use crate::tasks;
-use crate::telemetry::events::{Entry, EventKind};
+use crate::telemetry::events::{Event, EventKind};
 use crate::telemetry::ports::Ending;
 use crate::telemetry::summary::{self, Summary};
 
@@ -121,8 +121,8 @@ fn report_end(shared: &Shared, session: &SessionHandle) {
 
 fn report(shared: &Shared, session: &SessionHandle, text: &str, summary: Summary) {
     let target = session.target.as_ref().map(|port| port.name.to_string()).unwrap_or_default();
-    let entry = Entry::new(EventKind::Session.name(), target, session.initiator.to_string(), text.into());
-    shared.events.push(Entry { summary, ..entry });
+    let entry = Event::new(EventKind::Session, target, session.initiator.to_string(), text.into());
+    shared.events.add(Event { summary, ..entry });
 }
 
 /// Aborts the tasks of a lost connection, and returns those with writes in flight. Event processing is paused

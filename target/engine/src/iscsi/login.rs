@@ -16,25 +16,26 @@ use lunkeep_common::login::target_side::{
 use lunkeep_common::name::{InitiatorPort, PortalGroupTag, TargetPort, Tsih};
 use lunkeep_common::pdu::login::LoginResponse;
 use lunkeep_common::pdu::{
-    FrameError, InitiatorHeader, InitiatorPdu, InitiatorTaskTag, LoginRequest, Pdu, RawPdu, Segment,
+    FrameError, InitiatorHeader, InitiatorPdu, InitiatorTaskTag, LoginRequest, Pdu, RawPdu,
 };
 use tokio::sync::watch;
 
-use super::access::Grant;
-use super::config::Redirect;
 use super::directory::ConnectionDirectory;
 use super::lifecycle::{self, Joining};
 use super::session::{Link, NewSession, Origin, Peer, SessionHandle};
 use super::sessions::Admission;
 use super::shared::Shared;
-use super::target::Target;
 use super::trace::Route;
 use super::wire::Wire;
-use super::{advice, moves, single_path, view};
+use super::{advice, moves, single_path};
 use crate::device::scan;
 use crate::lun::unit::LunView;
 use crate::session::{NewConnection, Session, SessionKind};
 use crate::telemetry::events::EventKind;
+use crate::topology::access::Grant;
+use crate::topology::config::Redirect;
+use crate::topology::target::Target;
+use crate::topology::view;
 
 /// Time, beyond the drain timeout, that a reinstating login waits for the old session to close.
 const REINSTATEMENT_MARGIN: Duration = Duration::from_secs(5);
@@ -157,7 +158,7 @@ async fn send(wire: &mut Wire, response: Pdu<LoginResponse>) -> Result<(), Login
 }
 
 fn queue(wire: &mut Wire, response: Pdu<LoginResponse>) {
-    match Pdu::<_, Segment>::from(response).encode(wire.digests) {
+    match response.encode(wire.digests) {
         Ok(pdu) => wire.out.push(pdu),
         Err(error) => tracing::error!(%error, "cannot encode a login response"),
     }

@@ -14,21 +14,21 @@ use lunkeep_common::scsi::Lun;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::access::Grant;
-use super::faults::{ConnectionFaultState, Faults, InjectedConnectionFault};
-use super::known_disks::{Savers, Scans};
 use super::logins::LoginSlot;
 use super::single_path::Follower;
 use super::trace::{Route, Standing, Tap};
-use super::view::View;
 use crate::budget::Account;
 use crate::device::{AbortedTask, Completion, NexusId, TaskId};
+use crate::faults::{ConnectionFaultState, Faults, InjectedConnectionFault};
 use crate::limits::COPIES_PER_SESSION_MAX;
 use crate::lun::executor::Executor;
 use crate::lun::unit::LunView;
 use crate::reactor::Reactor;
 use crate::session::{NewConnection, Session, TaskHandle, TaskResult};
 use crate::telemetry::counters::SessionCounters;
+use crate::topology::access::Grant;
+use crate::topology::known_disks::{Savers, Scans};
+use crate::topology::view::View;
 
 /// Notified when the memory budget grants a lease for the session's write data. The waker must not lock the
 /// session, because it runs when memory is released, which happens under the session's lock.

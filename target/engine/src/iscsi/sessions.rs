@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use lunkeep_common::login::target_side::LoginRefusal;
 use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort, Tsih};
 
-use super::known_disks::{AbsentNexuses, Savers, learn, name_of, node_name_of};
 use super::session::SessionHandle;
 use crate::device::NexusId;
 use crate::store::known_disks::{Disks, KnownDisks};
+use crate::topology::known_disks::{AbsentNexuses, Savers, learn, name_of, node_name_of};
 
 /// The identity of an I_T nexus, which is stable across logins.
 pub(crate) type NexusKey = (InitiatorPort, TargetPort);

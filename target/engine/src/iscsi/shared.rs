@@ -13,16 +13,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::busy_poll::Activity;
-use super::config::{PortalConfig, Settings};
 use super::duplicates::Duplicates;
-use super::faults::Faults;
 use super::logins::Logins;
 use super::sessions::Sessions;
 use super::single_path::NamePattern;
-use super::sources::Sources;
-use super::topology::Topology;
 use super::trace::Traces;
 use crate::budget::Budget;
+use crate::faults::Faults;
 use crate::limits::DISCOVERY_SESSIONS_MAX;
 use crate::lun::context::Context;
 use crate::lun::unit::Transport;
@@ -31,6 +28,9 @@ use crate::session::TaskNumbers;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::events::Events;
 use crate::telemetry::log_limit::LogLimit;
+use crate::topology::Topology;
+use crate::topology::config::{PortalConfig, Settings};
+use crate::topology::sources::Sources;
 
 #[derive(Debug)]
 pub(crate) struct Shared {

@@ -9,7 +9,6 @@ use lunkeep_common::pdu::InitiatorTaskTag;
 use lunkeep_common::pdu::task_management::{TaskManagementFunction, TaskManagementResult};
 use lunkeep_common::scsi::Lun;
 
-use super::config::ColdResetPolicy;
 use super::session::SessionHandle;
 use super::shared::Shared;
 use crate::device::{NexusId, Reset, TaskId};
@@ -18,6 +17,7 @@ use crate::lun::{gateway, reservations};
 use crate::session::{ManagementScope, TaskHandle};
 use crate::store::Abort;
 use crate::tasks;
+use crate::topology::config::ColdResetPolicy;
 
 /// Starts a task management function. The tasks are aborted immediately, before any later request is
 /// processed. The response is sent once their writes have drained.

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 
-use lunkeep_common::pdu::{Segment, WirePdu};
+use lunkeep_common::pdu::WirePdu;
 
 use crate::reactor::Socket;
 
@@ -14,7 +14,7 @@ const PDUS_MAX: usize = 32;
 /// An ordered queue of PDUs for one socket.
 #[derive(Debug, Default)]
 pub(super) struct TransmitBuffer {
-    pdus: VecDeque<WirePdu<Segment>>,
+    pdus: VecDeque<WirePdu>,
     /// Bytes of the first PDU already written.
     sent_of_first: usize,
     len: usize,
@@ -23,7 +23,7 @@ pub(super) struct TransmitBuffer {
 }
 
 impl TransmitBuffer {
-    pub(super) fn push(&mut self, pdu: WirePdu<Segment>) {
+    pub(super) fn push(&mut self, pdu: WirePdu) {
         self.len += pdu.len();
         self.pdus.push_back(pdu);
     }
@@ -83,13 +83,11 @@ impl TransmitBuffer {
 mod tests {
     use super::*;
     use bytes::Bytes;
-    use lunkeep_common::pdu::{
-        Digests, InitiatorTaskTag, NopIn, OutgoingPdu, TargetHeader, TargetTransferTag,
-    };
+    use lunkeep_common::pdu::{Digests, InitiatorTaskTag, NopIn, TargetHeader, TargetPdu, TargetTransferTag};
     use lunkeep_common::scsi::Lun;
     use lunkeep_common::serial::{CmdSn, StatSn};
 
-    fn pdu(data: impl Into<Segment>) -> WirePdu<Segment> {
+    fn pdu(data: Bytes) -> WirePdu {
         let header = NopIn {
             lun: Lun(0),
             itt: InitiatorTaskTag::RESERVED,
@@ -98,7 +96,7 @@ mod tests {
             exp_cmd_sn: CmdSn(1),
             max_cmd_sn: CmdSn(1),
         };
-        OutgoingPdu::with_data(TargetHeader::NopIn(header), data.into()).encode(Digests::NONE).unwrap()
+        TargetPdu::with_data(TargetHeader::NopIn(header), data).encode(Digests::NONE).unwrap()
     }
 
     #[test]

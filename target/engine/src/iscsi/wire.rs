@@ -91,10 +91,8 @@ impl Wire {
     pub(super) fn fill(&mut self, session: &mut Session, tap: &Tap, cid: Cid, most: usize) -> bool {
         while self.out.len() < most {
             let Some(pdu) = session.poll_transmit(cid) else { return false };
-            if tap.is_on()
-                && let Ok(read) = pdu.clone().read()
-            {
-                tap.sent(cid, self.route, &read);
+            if tap.is_on() {
+                tap.sent(cid, self.route, &pdu);
             }
             match pdu.encode(self.digests) {
                 Ok(pdu) => self.out.push(pdu),

@@ -14,7 +14,7 @@ use crate::device::{FenceFailure, ReservationEvent};
 use crate::image::Storage;
 use crate::store::{LunStateStore, Version};
 use crate::tasks;
-use crate::telemetry::events::{Entry, EventKind, Events};
+use crate::telemetry::events::{Event, EventKind, Events};
 use crate::telemetry::summary::{Change, Holding};
 
 /// Per-unit limit on reservation changes whose reports are delayed until all gateways enforce them.
@@ -134,7 +134,7 @@ impl Reports {
         };
         let outcome = outcome.map(drop);
         log_change(&self.lun, &event, outcome);
-        self.events.push(Entry { summary, used_by, ..to_entry(&self.lun, &event, outcome) });
+        self.events.add(Event { summary, used_by, ..to_entry(&self.lun, &event, outcome) });
         if let Some(audit) = &self.audit {
             audit.append(event, outcome);
         }
@@ -160,7 +160,7 @@ async fn poll(reports: Weak<Reports>) {
 }
 
 /// Builds the event for a reservation change.
-fn to_entry(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) -> Entry {
+fn to_entry(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) -> Event {
     let removed = event.removed.iter().map(|(nexus, _)| nexus.initiator.to_string()).collect::<Vec<_>>();
     let mut text = event.action.to_owned();
     if !removed.is_empty() && outcome.is_ok() {
@@ -176,9 +176,8 @@ fn to_entry(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailur
         Holder::AllRegistrants => "all registrants".into(),
         Holder::One(nexus) => nexus.initiator.to_string(),
     });
-    let entry =
-        Entry::new(EventKind::Reservation.name(), lun.into(), event.nexus.initiator.to_string(), text);
-    Entry { holder: outcome.is_ok().then_some(holder), ..entry }
+    let entry = Event::new(EventKind::Reservation, lun.into(), event.nexus.initiator.to_string(), text);
+    Event { holder: outcome.is_ok().then_some(holder), ..entry }
 }
 
 pub(super) fn log_change(lun: &str, event: &ReservationEvent, outcome: Result<(), FenceFailure>) {

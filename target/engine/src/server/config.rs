@@ -6,20 +6,19 @@ use lunkeep_common::login::chap::ChapAlgorithm;
 use lunkeep_common::login::target_side::Authentication;
 
 pub use crate::backend::IoEngine;
-pub use crate::iscsi::config::{
-    AccessList, Announce, ColdResetPolicy, LunConfig, LunMap, PortalConfig, PortalGroups, Redirect, Settings,
-    TargetConfig,
-};
 use crate::iscsi::single_path::NamePattern;
-use crate::iscsi::sources::Sources;
-use crate::iscsi::target::TargetSetup;
 use crate::limits::MEMORY_BUDGET_DEFAULT;
 pub use crate::lun::config::{ReservationConfig, UnitConfig};
 pub use crate::lun::throttle::IoLimits;
 use crate::store::PortNumbers;
 use crate::store::known_disks::KnownDisks;
+pub use crate::topology::config::{
+    AccessList, Announce, ColdResetPolicy, LunMap, PortalConfig, PortalGroups, Redirect, Settings,
+};
+use crate::topology::sources::Sources;
+pub use crate::topology::target::{LoginPolicy, LunConfig, TargetConfig};
 
-/// Everything that a [`Server`](super::Server) needs.
+/// Everything that a [`Server`](super::Server) needs. Start from [`ServerConfig::new`].
 #[derive(Debug)]
 pub struct ServerConfig {
     /// Where to listen; at least one.
@@ -32,38 +31,32 @@ pub struct ServerConfig {
     pub settings: Settings,
     /// Relative target port identifiers from an earlier run. Other ports are assigned new ones.
     pub port_numbers: PortNumbers,
-}
-
-/// What a server starts with. The public [`ServerConfig`] is converted to it.
-#[doc(hidden)]
-pub struct ServerSetup {
-    pub portals: Vec<PortalConfig>,
-    pub targets: Vec<TargetSetup>,
-    pub discovery_authentication: Authentication,
-    pub discovery_sources: Sources,
-    pub settings: Settings,
-    pub port_numbers: PortNumbers,
-    pub io: IoConfig,
-    pub single_path: Vec<NamePattern>,
+    /// The CHAP algorithms that initiators may choose.
     pub chap_algorithms: BTreeSet<ChapAlgorithm>,
+    #[doc(hidden)]
+    pub discovery_sources: Sources,
+    #[doc(hidden)]
+    pub single_path: Vec<NamePattern>,
+    #[doc(hidden)]
     pub known: KnownDisks,
     /// Whether to check ejected images for overwrites from the first login, before a manager exists.
+    #[doc(hidden)]
     pub tracks_ejected: bool,
 }
 
-impl From<ServerConfig> for ServerSetup {
-    fn from(config: ServerConfig) -> Self {
-        let ServerConfig { portals, targets, discovery_authentication, settings, port_numbers } = config;
+impl ServerConfig {
+    /// A server with default settings, whose discovery needs no authentication.
+    #[must_use]
+    pub fn new(portals: Vec<PortalConfig>, targets: Vec<TargetConfig>) -> Self {
         Self {
             portals,
-            targets: targets.into_iter().map(TargetSetup::from).collect(),
-            discovery_authentication,
-            discovery_sources: Sources::default(),
-            settings,
-            port_numbers,
-            io: IoConfig::default(),
-            single_path: Vec::new(),
+            targets,
+            discovery_authentication: Authentication::NotRequired,
+            settings: Settings::default(),
+            port_numbers: PortNumbers::default(),
             chap_algorithms: ChapAlgorithm::ALL.into(),
+            discovery_sources: Sources::default(),
+            single_path: Vec::new(),
             known: KnownDisks::default(),
             tracks_ejected: false,
         }

@@ -27,13 +27,8 @@ use crate::device::{
     Properties, Resumed,
 };
 use crate::image::{Disk, DiskError, Geometry};
-use crate::iscsi::config::{LunConfig, PortalGroups, Redirect, TargetConfig};
-use crate::iscsi::error::StartError;
 use crate::iscsi::session::SessionHandle;
 use crate::iscsi::shared::Shared;
-use crate::iscsi::stored::{LoadPlan, Stored};
-use crate::iscsi::target::{LunSetup, Target, TargetSetup};
-use crate::iscsi::topology::Topology;
 use crate::lun::claims::renew_content;
 use crate::lun::unflushed;
 use crate::lun::unit::{InterruptedCommands, Transport as _, Unit, Waits};
@@ -41,6 +36,11 @@ use crate::lun::{eject, gateway, reservations};
 use crate::store::{PortNumbers, TooManyPorts};
 use crate::tasks;
 use crate::telemetry::events::EventKind;
+use crate::topology::Topology;
+use crate::topology::config::{PortalGroups, Redirect};
+use crate::topology::error::StartError;
+use crate::topology::stored::{LoadPlan, Stored};
+use crate::topology::target::{LunConfig, Target, TargetConfig};
 
 pub use faults::{FaultError, PowerCut};
 pub use io::{IoStatus, MemoryStatus};
@@ -257,12 +257,8 @@ impl ServerHandle {
     /// Returns [`ChangeError::Refused`] if the name is taken, the configuration is invalid, or a LUN's state
     /// cannot be loaded.
     pub async fn add_target(&self, config: TargetConfig) -> Result<(), ChangeError> {
-        self.serve_target(config.into()).await
-    }
-
-    #[doc(hidden)]
-    pub async fn serve_target(&self, setup: TargetSetup) -> Result<(), ChangeError> {
-        let (name, configs) = (setup.name.clone(), vec![setup]);
+        let name = config.name.clone();
+        let configs = vec![config];
         let (_change_lock, stored) = self.load(|topology| Ok(topology.plan_targets(&configs)?)).await?;
         let mut topology = self.shared.topology_mut();
         topology.add_targets(configs, &self.shared.settings, stored)?;
@@ -279,11 +275,6 @@ impl ServerHandle {
     /// Fails if the target does not exist, already has this number or unit, or the LUN's geometry or stored
     /// state is invalid.
     pub async fn add_lun(&self, target: &IscsiName, lun: LunConfig) -> Result<(), ChangeError> {
-        self.serve_lun(target, lun.into()).await
-    }
-
-    #[doc(hidden)]
-    pub async fn serve_lun(&self, target: &IscsiName, lun: LunSetup) -> Result<(), ChangeError> {
         let served = |topology: &Topology| {
             topology.targets.get(target).cloned().ok_or_else(|| ChangeError::NoTarget(target.clone()))
         };

@@ -6,18 +6,16 @@ mod listener;
 mod run;
 
 pub use handle::{
-    ChangeError, FaultError, IoStatus, LoggedOut, LunStatus, MemoryStatus, Remaining, RemovedLun,
+    ChangeError, FaultError, IoStatus, LoggedOut, LunStatus, MemoryStatus, PowerCut, Remaining, RemovedLun,
     RemovedTarget, ServerHandle, ServerTotals, SessionSelector, SessionStatus, TargetSettings, TargetStatus,
     shape_of,
 };
 #[doc(hidden)]
-pub use handle::{Excluded, PowerCut, SessionPolicy};
+pub use handle::{Excluded, SessionPolicy};
 pub use run::{Server, ShutdownReport};
 
-pub use crate::iscsi::error::StartError;
-pub use crate::iscsi::{faults, trace};
+#[doc(inline)]
+pub use crate::faults;
+pub use crate::iscsi::trace;
 pub use crate::telemetry::{counters, events};
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::SessionSelector as Which;
+pub use crate::topology::error::StartError;

@@ -8,21 +8,21 @@ use std::time::Duration;
 use lunkeep_common::name::PortalGroupTag;
 use tokio::net::TcpListener;
 
-use super::config::{IoConfig, PortalConfig, ServerConfig, ServerSetup};
+use super::config::{IoConfig, PortalConfig, ServerConfig};
 use super::handle::ServerHandle;
 use super::listener;
 use crate::budget::Budget;
 use crate::iscsi::connection;
-use crate::iscsi::error::StartError;
 use crate::iscsi::sessions::Sessions;
 use crate::iscsi::shared::{BoundPortal, Shared};
-use crate::iscsi::topology::Topology;
 use crate::limits::MEMORY_BUDGET_MIN;
 use crate::limits::TASKS_NEEDED;
 use crate::lun::context::Context;
 use crate::lun::gateway;
 use crate::store::files::descriptors;
 use crate::tasks;
+use crate::topology::Topology;
+use crate::topology::error::StartError;
 
 /// Delay before retrying a failed accept, for example when descriptors or memory are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -57,12 +57,7 @@ impl Server {
     /// # Errors
     /// Fails in the same cases as [`Server::start`].
     pub async fn start_with(config: ServerConfig, io: IoConfig) -> Result<Self, StartError> {
-        Self::launch(ServerSetup { io, ..config.into() }).await
-    }
-
-    #[doc(hidden)]
-    pub async fn launch(config: ServerSetup) -> Result<Self, StartError> {
-        let ServerSetup { io, discovery_sources, single_path, chap_algorithms, known, .. } = config;
+        let ServerConfig { discovery_sources, single_path, chap_algorithms, known, .. } = config;
         let groups: BTreeSet<_> = config.portals.iter().map(|portal| portal.group).collect();
         let context = Context::new(config.settings.drain_timeout, io.engine, config.tracks_ejected);
         let context = Arc::new(context.map_err(|error| cannot_start_threads(&config.portals, &error))?);

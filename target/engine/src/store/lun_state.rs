@@ -15,10 +15,6 @@ use super::unflushed::UnflushedStore;
 use crate::device::reservation::Record;
 use crate::device::{AccessState, PortGroup, RemoteChange};
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::Version as SwapTicket;
-
 /// The version of a reservation record, for compare-and-swap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Version(pub u64);

@@ -83,7 +83,3 @@ pub use lun_state::{
 pub use parameters::{FileParameters, MemoryParameters, ParameterStore};
 pub use ports::{PortNumbers, TooManyPorts};
 pub use reservations::FileState;
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::Version as SwapTicket;

@@ -1,21 +1,19 @@
 //! A ring buffer of recent events for operators: sessions, reservations and configuration changes. Events are
 //! numbered consecutively from 1, so a reader can detect missed ones. Writers never wait for readers.
 
-mod compat;
-
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use tokio::sync::watch;
 
-pub use self::compat::Event;
 use super::ports::Ports;
 use super::summary::{self, Summary};
 use crate::limits::EVENTS_KEPT_MAX;
 
 /// The category of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum EventKind {
     /// A session began or ended.
     Session,
@@ -25,6 +23,10 @@ pub enum EventKind {
     Configuration,
     /// A fault was injected or removed.
     Fault,
+    /// A LUN's health changed.
+    Health,
+    /// A LUN moved between gateways, or a gateway joined or left.
+    Gateway,
 }
 
 impl EventKind {
@@ -36,24 +38,29 @@ impl EventKind {
             Self::Reservation => "reservation",
             Self::Configuration => "configuration",
             Self::Fault => "fault",
+            Self::Health => "health",
+            Self::Gateway => "gateway",
         }
     }
 }
 
 /// An entry in the event log.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
-pub struct Entry {
+#[non_exhaustive]
+pub struct Event {
+    /// Its sequence number.
     pub number: u64,
+    /// When it happened.
     pub time: SystemTime,
-    /// The name of an [`EventKind`], `health` or `gateway`.
-    pub kind: &'static str,
+    /// Its category.
+    pub kind: EventKind,
     /// The initiator port concerned, or empty.
     pub initiator: String,
     /// The target or LUN, or empty.
     pub subject: String,
     /// The event in the terms of SCSI and iSCSI.
     pub text: String,
+    #[doc(hidden)]
     pub summary: Summary,
     /// For a reservation event, the holder afterwards. `Some(None)` means that there is no reservation.
     pub holder: Option<Option<String>>,
@@ -61,9 +68,10 @@ pub struct Entry {
     pub used_by: Option<String>,
 }
 
-impl Entry {
+impl Event {
     /// An event that happens now.
-    pub(crate) fn new(kind: &'static str, subject: String, initiator: String, text: String) -> Self {
+    #[must_use]
+    pub fn new(kind: EventKind, subject: String, initiator: String, text: String) -> Self {
         let summary = summary::plain(&subject, &text);
         let time = SystemTime::now();
         Self { number: 0, time, kind, initiator, subject, text, summary, holder: None, used_by: None }
@@ -73,7 +81,7 @@ impl Entry {
 /// The log of recent events.
 #[derive(Debug)]
 pub struct Events {
-    ring: Mutex<VecDeque<Entry>>,
+    ring: Mutex<VecDeque<Event>>,
     last: watch::Sender<u64>,
     #[doc(hidden)]
     pub ports: Ports,
@@ -86,22 +94,22 @@ impl Default for Events {
 }
 
 impl Events {
-    fn ring(&self) -> MutexGuard<'_, VecDeque<Entry>> {
+    fn ring(&self) -> MutexGuard<'_, VecDeque<Event>> {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds an event of the kind `health`. [`Events::after`] shows it as [`EventKind::Fault`].
+    /// Adds an event of the kind `health`.
     pub fn health_changed(&self, lun: impl ToString, text: String) {
-        self.push(Entry::new("health", lun.to_string(), String::new(), text));
+        self.record(EventKind::Health, lun, "", text);
     }
 
     /// Like `health_changed`, for the kind `gateway`.
     pub fn gateway_changed(&self, lun: impl ToString, text: String) {
-        self.push(Entry::new("gateway", lun.to_string(), String::new(), text));
+        self.record(EventKind::Gateway, lun, "", text);
     }
 
     /// Adds an event and assigns its number.
-    pub(crate) fn push(&self, entry: Entry) {
+    pub fn add(&self, entry: Event) {
         let mut ring = self.ring();
         let number = self.last() + 1;
         if ring.len() == EVENTS_KEPT_MAX {
@@ -109,7 +117,7 @@ impl Events {
             let routine = ring.iter().take(EVENTS_KEPT_MAX / 2).position(|old| old.summary.is_routine);
             ring.remove(routine.unwrap_or(0));
         }
-        ring.push_back(Entry { number, ..entry });
+        ring.push_back(Event { number, ..entry });
         self.last.send_replace(number);
     }
 
@@ -121,12 +129,12 @@ impl Events {
         initiator: impl ToString,
         text: impl ToString,
     ) {
-        self.push(Entry::new(kind.name(), subject.to_string(), initiator.to_string(), text.to_string()));
+        self.add(Event::new(kind, subject.to_string(), initiator.to_string(), text.to_string()));
     }
 
     /// The retained events after number `after`, oldest first.
-    #[doc(hidden)]
-    pub fn entries_after(&self, after: u64) -> Vec<Entry> {
+    #[must_use]
+    pub fn after(&self, after: u64) -> Vec<Event> {
         self.ring().iter().filter(|entry| entry.number > after).cloned().collect()
     }
 
@@ -175,9 +183,9 @@ mod tests {
             let events = Events::default();
             events.record(EventKind::Reservation, "", "", "takeover");
             for _ in 0..EVENTS_KEPT_MAX {
-                let mut login = Entry::new("session", String::new(), String::new(), "login".into());
+                let mut login = Event::new(EventKind::Session, String::new(), String::new(), "login".into());
                 login.summary.is_routine = is_routine;
-                events.push(login);
+                events.add(login);
             }
             let all = events.after(0);
             assert_eq!((all.len(), all[0].number), (EVENTS_KEPT_MAX, first));

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Extent, Loan};
+use super::Extent;
 
 /// How the storage frees space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,14 +36,6 @@ pub struct FileVersion {
     /// Modification time since the Unix epoch.
     pub modified: Duration,
     pub inode: u64,
-}
-
-/// Unused; part of the interface of release 0.1.2.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChangeCheck {
-    Time,
-    Headers,
 }
 
 /// A host file or device with positioned I/O. All methods take `&self` and may run concurrently.
@@ -81,12 +73,6 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
         Ok(false)
     }
 
-    /// Returns a copy of a range, if it can be read without blocking. The server does not call this method.
-    #[doc(hidden)]
-    fn lend(&self, offset: u64, len: usize) -> Option<Loan> {
-        Loan::copied(len, |bytes| matches!(self.read_cached_at(bytes, offset), Ok(true)))
-    }
-
     /// Identifies the host storage that holds this file. Must not block.
     #[doc(hidden)]
     fn storage(&self) -> super::Storage {
@@ -102,12 +88,6 @@ pub trait BlockFile: Send + Sync + fmt::Debug {
     /// Notes that an image's metadata is about to be loaded, so that a later overwrite can be recognized.
     #[doc(hidden)]
     fn note_loaded(&self) -> io::Result<()> {
-        Ok(())
-    }
-
-    /// Never called; part of the interface of release 0.1.2.
-    #[doc(hidden)]
-    fn guard_reads(&self, _check: ChangeCheck) -> io::Result<()> {
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use std::io::{self, IoSlice};
 use std::num::NonZeroU128;
 use std::sync::Arc;
 
-use super::{Access, Extent, Loan, VhdLayer};
+use super::{Access, Extent, VhdLayer};
 
 /// Size, block sizes and capabilities of a virtual disk. They are constant while the disk is open, except in
 /// `backend::SwappableDisk`, whose underlying disk can be replaced.
@@ -97,12 +97,6 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// As [`Disk::read_at`].
     fn read_cached_at(&self, _buf: &mut [u8], _offset: u64) -> Result<bool, DiskError> {
         Ok(false)
-    }
-
-    /// Returns a copy of a range, if it can be read without blocking. The server does not call this method.
-    #[doc(hidden)]
-    fn lend(&self, offset: u64, len: usize) -> Option<Loan> {
-        Loan::copied(len, |bytes| matches!(self.read_cached_at(bytes, offset), Ok(true)))
     }
 
     /// Identifies the host storage that holds this disk. Must not block.

@@ -58,11 +58,6 @@ pub fn with_content_guid(inner: &Arc<dyn Environment>, content: Uuid) -> Arc<dyn
     Arc::new(PresetContentGuid { inner: Arc::clone(inner), content })
 }
 
-#[doc(hidden)]
-pub fn foretold(inner: &Arc<dyn Environment>, content: Uuid) -> Arc<dyn Environment> {
-    with_content_guid(inner, content)
-}
-
 #[derive(Debug)]
 struct PresetContentGuid {
     inner: Arc<dyn Environment>,

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::loan::{PinCounts, PinGuard};
+use super::pins::{PinCounts, PinGuard};
 
 /// The location of a contiguous range in a host file. The range is pinned there until the extent is dropped,
 /// which must not happen before the I/O has ended.
@@ -28,11 +28,11 @@ impl Extent {
         Self { file, device, offset, alignment, pins: [None, None], unsynced: None }
     }
 
-    /// Increments the pin counter at index `place` in `loans`; dropping the extent decrements it. Returns
+    /// Increments the pin counter at index `place` in `pins`; dropping the extent decrements it. Returns
     /// `None` if the extent already holds the maximum of two pins, as with a disk that is wrapped twice.
     #[doc(hidden)]
-    pub fn pinned(mut self, loans: &PinCounts, place: usize) -> Option<Self> {
-        *self.pins.iter_mut().find(|pin| pin.is_none())? = Some(loans.hold(place));
+    pub fn pinned(mut self, pins: &PinCounts, place: usize) -> Option<Self> {
+        *self.pins.iter_mut().find(|pin| pin.is_none())? = Some(pins.hold(place));
         Some(self)
     }
 

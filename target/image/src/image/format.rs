@@ -263,16 +263,6 @@ impl Format {
         self.ops().sidecar.as_ref().map_or(Ok(false), |ops| (ops.recover_unflushed)(file, access, env))
     }
 
-    #[doc(hidden)]
-    pub fn take_up(
-        self,
-        file: &Arc<dyn BlockFile>,
-        access: Access,
-        env: &Arc<dyn Environment>,
-    ) -> Result<bool, OpenError> {
-        self.recover_unflushed(file, access, env)
-    }
-
     /// Whether opening `file` recovers all the metadata that a killed process had only in memory. Changes
     /// nothing.
     #[doc(hidden)]

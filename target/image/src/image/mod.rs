@@ -39,8 +39,6 @@ mod imago_file;
 #[doc(hidden)]
 pub mod io_slices;
 #[doc(hidden)]
-pub mod loan;
-#[doc(hidden)]
 pub mod measure;
 #[doc(hidden)]
 pub mod memory_file;
@@ -50,6 +48,7 @@ pub mod merge;
 pub mod pack;
 #[doc(hidden)]
 pub mod padded_file;
+mod pins;
 mod provisional;
 #[doc(hidden)]
 pub mod qcow2;
@@ -89,10 +88,10 @@ pub use flush_gate::FlushGate;
 pub use format::Format;
 #[doc(hidden)]
 pub use health::Health;
-#[doc(hidden)]
-pub use loan::{Loan, PinCounts};
 pub use measure::FileSize;
 pub use memory_file::MemoryFile;
+#[doc(hidden)]
+pub use pins::PinCounts;
 pub(crate) use provisional::is_provisional;
 #[doc(hidden)]
 pub use qemu::{DiskFormat, QemuFormat};
@@ -103,7 +102,3 @@ pub use sidecar::MetadataSidecar;
 pub use storage::Storage;
 #[doc(hidden)]
 pub use vhd::Layer as VhdLayer;
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{MetadataSidecar as Remnant, PinCounts as Loans, sidecar as remnant};

@@ -27,10 +27,6 @@ use uuid::Uuid;
 
 use super::BlockFile;
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::MetadataSidecar as Remnant;
-
 /// Page size in bytes.
 pub const PAGE_LEN: usize = 4096;
 
@@ -374,11 +370,6 @@ impl MetadataSidecar {
         *self.open.lock().unwrap_or_else(PoisonError::into_inner) =
             Some(OpenSidecar { file, mark, present, newest, is_stamped, fresh_start, allows_lag: false });
         Ok(found)
-    }
-
-    #[doc(hidden)]
-    pub fn go_on(&self, mark: Mark) -> io::Result<Vec<u64>> {
-        self.resume(mark)
     }
 
     /// The numbers of the pages marked present in `file`, in order.

@@ -78,10 +78,6 @@ pub use task_set::{Aborted, AbortedTask};
 pub use unit::unflushed::Unflushed;
 pub use unit::{LogicalUnit, Reset};
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{CopyIo as Leg, RemoteChange as Followed};
-
 /// Whether a CDB may read or set the timestamp: MAINTENANCE IN and MAINTENANCE OUT (SPC-4 §6.38, §6.46).
 #[must_use]
 pub fn needs_clock(cdb: &[u8]) -> bool {

@@ -155,11 +155,6 @@ impl LogicalUnit {
         }
     }
 
-    #[doc(hidden)]
-    pub fn tell(&mut self, id: NexusId, asc: Asc) {
-        self.add_unit_attention(id, asc);
-    }
-
     /// Fault injection: drops a command of this nexus. It stays in the task set without a response until it
     /// is aborted.
     pub fn lose(&mut self, id: NexusId, task: TaskId) {
@@ -173,22 +168,12 @@ impl LogicalUnit {
         self.add_unit_attention(id, Asc::REPORTED_LUNS_CHANGED);
     }
 
-    #[doc(hidden)]
-    pub fn tell_inventory_changed(&mut self, id: NexusId) {
-        self.report_inventory_change(id);
-    }
-
     /// Clears REPORTED LUNS DATA HAS CHANGED, because the nexus sent REPORT LUNS to another LUN of the target
     /// (SPC-4 §6.33).
     pub fn clear_inventory_change(&mut self, id: NexusId) {
         if let Some(slot) = self.nexuses.get(&id).map(|attached| attached.slot) {
             self.attentions.clear(slot, Asc::REPORTED_LUNS_CHANGED);
         }
-    }
-
-    #[doc(hidden)]
-    pub fn inventory_told(&mut self, id: NexusId) {
-        self.clear_inventory_change(id);
     }
 
     /// Sets the LUN's target ports. A change raises a unit attention, because the ports appear in the

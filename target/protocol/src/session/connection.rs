@@ -8,7 +8,7 @@ use bytes::Bytes;
 use lunkeep_common::login::ConnectionParameters;
 use lunkeep_common::name::Cid;
 use lunkeep_common::pdu::logout::LogoutReason;
-use lunkeep_common::pdu::{InitiatorTaskTag, OutgoingPdu, TargetTransferTag};
+use lunkeep_common::pdu::{InitiatorTaskTag, TargetPdu, TargetTransferTag};
 use lunkeep_common::serial::StatSn;
 
 use super::text::{Directory, TextExchange};
@@ -40,7 +40,7 @@ pub(super) struct PendingLogout {
 #[derive(Debug)]
 pub(super) struct Retained {
     pub(super) stat_sn: StatSn,
-    pub(super) pdu: OutgoingPdu,
+    pub(super) pdu: TargetPdu,
 }
 
 #[derive(Debug)]
@@ -158,7 +158,7 @@ impl Connection {
     }
 
     /// A status that was sent and not acknowledged.
-    pub(super) fn retained(&mut self, stat_sn: StatSn) -> Option<&mut OutgoingPdu> {
+    pub(super) fn retained(&mut self, stat_sn: StatSn) -> Option<&mut TargetPdu> {
         self.retained.iter_mut().find(|kept| kept.stat_sn == stat_sn).map(|kept| &mut kept.pdu)
     }
 

@@ -1,13 +1,14 @@
 //! Splits a command's data into Data-In PDUs (RFC 7143 §11.7), and retransmits them on SNACK (§11.16).
 
+use bytes::Bytes;
+use lunkeep_common::pdu::TargetTransferTag;
 use lunkeep_common::pdu::scsi_response::Residual;
-use lunkeep_common::pdu::{Data, Segment, TargetTransferTag};
 use lunkeep_common::serial::DataSn;
 
 /// One piece of data, ready for a Data-In PDU.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct DataInPiece {
-    pub(super) data: Segment,
+    pub(super) data: Bytes,
     pub(super) buffer_offset: u32,
     pub(super) data_sn: DataSn,
     /// F bit: the end of a sequence of at most MaxBurstLength.
@@ -31,7 +32,7 @@ struct Sent {
 /// The Data-In state of one command.
 #[derive(Debug)]
 pub(super) struct DataInTransfer {
-    data: Segment,
+    data: Bytes,
     sent: usize,
     next_data_sn: DataSn,
     /// Bytes of the present sequence that were sent.
@@ -46,7 +47,7 @@ pub(super) struct DataInTransfer {
 
 impl DataInTransfer {
     /// Starts a transfer of the device server's data, truncated to the initiator's expected length.
-    pub(super) fn new(mut data: Segment, expected: u32) -> Self {
+    pub(super) fn new(mut data: Bytes, expected: u32) -> Self {
         data.truncate(expected as usize);
         Self {
             data,
@@ -230,7 +231,7 @@ mod tests {
     fn data_is_truncated_to_expected_length() {
         let mut transfer = DataInTransfer::new(Bytes::from_static(b"abcdefg").into(), 5);
         let piece = transfer.next_piece(512, 512, || TAG).unwrap();
-        assert_eq!(piece.data.bytes(), Some(&b"abcde"[..]));
+        assert_eq!(piece.data, &b"abcde"[..]);
         assert!(piece.is_last && transfer.is_done());
     }
 

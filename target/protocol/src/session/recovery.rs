@@ -26,9 +26,6 @@ use super::transmit::Item;
 use super::{Session, SessionKind, TaskHandle};
 use crate::limits;
 
-/// The largest logical block size in bytes.
-const LOGICAL_BLOCK_MAX: u32 = 4096;
-
 /// A task that ended with its connection; the device must abort it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LostTask {
@@ -39,18 +36,6 @@ pub struct LostTask {
 }
 
 impl Session {
-    /// Whether read data may be sent directly from memory-mapped pages, whose content can change during the
-    /// transfer. This requires no retransmissions, no data digests, and no PDU boundary inside a logical
-    /// block, which could tear the block.
-    #[must_use]
-    pub fn may_lend(&self) -> bool {
-        let [connection] = self.connections.as_slice() else { return false };
-        let cuts = [connection.parameters.peer_max_recv_data_segment_length, self.bursts.max_burst_length];
-        !self.recovers()
-            && !connection.parameters.digests.data
-            && cuts.iter().all(|len| len.is_multiple_of(LOGICAL_BLOCK_MAX))
-    }
-
     /// Whether PDUs can be recovered within a connection.
     pub(super) fn recovers(&self) -> bool {
         self.parameters.error_recovery_level >= 1

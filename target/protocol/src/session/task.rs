@@ -1,12 +1,11 @@
 //! One command from its arrival to its response.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use lunkeep_common::name::Cid;
+use lunkeep_common::pdu::InitiatorTaskTag;
 use lunkeep_common::pdu::scsi_response::Residual;
-use lunkeep_common::pdu::{Data, InitiatorTaskTag, Pages, Segment};
 use lunkeep_common::scsi::{Lun, Sense, SenseFormat, Status};
 use lunkeep_common::serial::StatSn;
 
@@ -25,11 +24,8 @@ pub struct TaskResult {
     pub sense: Option<Sense>,
     /// The format of the sense data.
     pub sense_format: SenseFormat,
-    /// The data for the initiator, before truncation to its expected length. It may refer to mapped pages
-    /// only if [`Session::may_lend`] is true.
-    ///
-    /// [`Session::may_lend`]: super::Session::may_lend
-    pub data_in: Segment,
+    /// The data for the initiator, before truncation to its expected length.
+    pub data_in: Bytes,
 }
 
 impl TaskResult {
@@ -40,20 +36,14 @@ impl TaskResult {
             status: Status::CheckCondition,
             sense: Some(sense),
             sense_format: SenseFormat::Fixed,
-            data_in: Segment::Bytes(Bytes::new()),
+            data_in: Bytes::new(),
         }
-    }
-
-    /// GOOD with the first `len` bytes of mapped pages.
-    #[must_use]
-    pub fn lent(pages: Arc<dyn Pages>, len: u32) -> Self {
-        Self { data_in: Segment::lent(pages, len as usize), ..Self::without_data(Status::Good) }
     }
 
     /// A status without data or sense data.
     #[must_use]
     pub const fn without_data(status: Status) -> Self {
-        Self { status, sense: None, sense_format: SenseFormat::Fixed, data_in: Segment::Bytes(Bytes::new()) }
+        Self { status, sense: None, sense_format: SenseFormat::Fixed, data_in: Bytes::new() }
     }
 }
 

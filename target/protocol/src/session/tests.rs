@@ -13,8 +13,8 @@ use lunkeep_common::pdu::scsi_command::TaskAttribute;
 use lunkeep_common::pdu::scsi_response::Residual;
 use lunkeep_common::pdu::task_management::{TaskManagementFunction, TaskManagementResult};
 use lunkeep_common::pdu::{
-    DataOut, Header, InitiatorTaskTag, LogoutRequest, NopOut, OutgoingPdu, ScsiCommand, SnackRequest,
-    TargetHeader, TargetPdu, TargetTransferTag, TaskManagementRequest, TextRequest,
+    DataOut, Header, InitiatorTaskTag, LogoutRequest, NopOut, ScsiCommand, SnackRequest, TargetHeader,
+    TargetPdu, TargetTransferTag, TaskManagementRequest, TextRequest,
 };
 use lunkeep_common::scsi::{Asc, Lun, Sense, SenseKey, Status};
 use lunkeep_common::serial::{CmdSn, DataSn, StatSn};
@@ -182,7 +182,7 @@ impl Peer {
     }
 
     fn sent(&mut self) -> Vec<TargetPdu> {
-        std::iter::from_fn(|| self.session.poll_transmit(CID)).map(received).collect()
+        std::iter::from_fn(|| self.session.poll_transmit(CID)).collect()
     }
 
     /// Returns the next PDU, which must be the only one.
@@ -219,11 +219,6 @@ impl Peer {
         };
         self.send(header, &[]);
     }
-}
-
-/// Decodes a PDU as the initiator would.
-fn received(pdu: OutgoingPdu) -> TargetPdu {
-    pdu.read().unwrap()
 }
 
 fn r2ts(pdus: &[TargetPdu]) -> Vec<(u32, u32, TargetTransferTag)> {

@@ -11,8 +11,8 @@ use lunkeep_common::pdu::reject::RejectReason;
 use lunkeep_common::pdu::scsi_response::ServiceResponse;
 use lunkeep_common::pdu::task_management::TaskManagementResult;
 use lunkeep_common::pdu::{
-    AsyncMessage, Bhs, Data, DataIn, InitiatorTaskTag, LogoutResponse, NopIn, OutgoingPdu, R2t, Reject,
-    ScsiResponse, TargetHeader, TargetPdu, TargetTransferTag, TaskManagementResponse, TextResponse,
+    AsyncMessage, Bhs, DataIn, InitiatorTaskTag, LogoutResponse, NopIn, R2t, Reject, ScsiResponse,
+    TargetHeader, TargetPdu, TargetTransferTag, TaskManagementResponse, TextResponse,
 };
 use lunkeep_common::scsi::{Lun, Status};
 use lunkeep_common::serial::{CmdSn, DataSn, StatSn};
@@ -141,21 +141,21 @@ struct Numbers {
 
 impl Session {
     /// The next PDU for a connection; `None` when nothing is due.
-    pub fn poll_transmit(&mut self, cid: Cid) -> Option<OutgoingPdu> {
+    pub fn poll_transmit(&mut self, cid: Cid) -> Option<TargetPdu> {
         let pdu = self.next_queued(cid).or_else(|| self.window_update(cid))?;
         self.advertised_max_cmd_sn = self.max_cmd_sn();
         Some(pdu)
     }
 
     /// Builds a NOP-In to advertise a new MaxCmdSN that no other PDU carries (RFC 7143 §11.4.11).
-    fn window_update(&mut self, cid: Cid) -> Option<OutgoingPdu> {
+    fn window_update(&mut self, cid: Cid) -> Option<TargetPdu> {
         self.update_window();
         let is_due = self.has_window_update() && !self.connection(cid)?.finished;
         let ttt = TargetTransferTag::RESERVED;
         is_due.then(|| self.encode(cid, Item::NopIn { answer_to: None, ttt, data: Bytes::new() })).flatten()
     }
 
-    fn next_queued(&mut self, cid: Cid) -> Option<OutgoingPdu> {
+    fn next_queued(&mut self, cid: Cid) -> Option<TargetPdu> {
         loop {
             let connection = self.connection_mut(cid)?;
             if connection.finished {
@@ -171,7 +171,7 @@ impl Session {
     }
 
     /// Keeps `pdu` for retransmission if it consumed a StatSN and the error recovery level is above 0.
-    fn retain(&mut self, cid: Cid, stat_sn: StatSn, pdu: &OutgoingPdu) {
+    fn retain(&mut self, cid: Cid, stat_sn: StatSn, pdu: &TargetPdu) {
         let recovers = self.recovers();
         if let Some(connection) = self.connection_mut(cid)
             && recovers
@@ -182,7 +182,7 @@ impl Session {
     }
 
     /// The PDU of an item; `None` when its task is gone.
-    fn encode(&mut self, cid: Cid, item: Item) -> Option<OutgoingPdu> {
+    fn encode(&mut self, cid: Cid, item: Item) -> Option<TargetPdu> {
         let pdu = match item {
             Item::Answer(handle) => return self.encode_answer(cid, handle),
             Item::R2t { task, request } => return self.encode_r2t(cid, task, request).map(Into::into),
@@ -278,7 +278,7 @@ impl Session {
     }
 
     /// The next Data-In, or the SCSI Response, of a task.
-    fn encode_answer(&mut self, cid: Cid, handle: TaskHandle) -> Option<OutgoingPdu> {
+    fn encode_answer(&mut self, cid: Cid, handle: TaskHandle) -> Option<TargetPdu> {
         if self.tasks.get(&handle)?.answer.as_ref()?.data_in.is_done() {
             return self.encode_response(cid, handle);
         }
@@ -336,7 +336,7 @@ impl Session {
         Some(piece.map(|piece| (piece, itt)))
     }
 
-    fn encode_response(&mut self, cid: Cid, handle: TaskHandle) -> Option<OutgoingPdu> {
+    fn encode_response(&mut self, cid: Cid, handle: TaskHandle) -> Option<TargetPdu> {
         let stat_sn = self.connection(cid)?.stat_sn;
         let task = self.tasks.get(&handle)?;
         if let (lun, Some((sense, _))) = (task.lun, task.answer.as_ref()?.sense.clone()) {
@@ -352,7 +352,7 @@ impl Session {
         pdu
     }
 
-    fn encode_status_again(&mut self, cid: Cid, next: StatSn, until: StatSn) -> Option<OutgoingPdu> {
+    fn encode_status_again(&mut self, cid: Cid, next: StatSn, until: StatSn) -> Option<TargetPdu> {
         let Numbers { exp_cmd_sn, max_cmd_sn, .. } = self.numbers(cid)?;
         if next.next() < until {
             self.requeue(cid, Item::StatusAgain { next: next.next(), until });
@@ -363,12 +363,7 @@ impl Session {
         Some(pdu)
     }
 
-    fn encode_data_again(
-        &mut self,
-        cid: Cid,
-        handle: TaskHandle,
-        mut run: Range<u32>,
-    ) -> Option<OutgoingPdu> {
+    fn encode_data_again(&mut self, cid: Cid, handle: TaskHandle, mut run: Range<u32>) -> Option<TargetPdu> {
         let numbers = self.numbers(cid)?;
         let data_sn = run.next()?;
         let task = self.task_or_answered(handle)?;
@@ -386,7 +381,7 @@ impl Session {
     }
 
     /// RFC 7143 §11.16.3: the response is resent with its original StatSN and the SNACK Tag.
-    fn encode_answer_again(&mut self, cid: Cid, handle: TaskHandle) -> Option<OutgoingPdu> {
+    fn encode_answer_again(&mut self, cid: Cid, handle: TaskHandle) -> Option<TargetPdu> {
         let numbers = self.numbers(cid)?;
         if let Some((piece, itt)) = self.next_piece(cid, handle)? {
             let lun = self.answered.get(&handle)?.lun;
@@ -419,7 +414,7 @@ fn data_in(
     lun: Lun,
     status: Option<DataInStatus>,
     numbers: &Numbers,
-) -> OutgoingPdu {
+) -> TargetPdu {
     let header = DataIn {
         is_final: piece.is_final,
         acknowledge: piece.acknowledge.is_some(),
@@ -434,11 +429,11 @@ fn data_in(
         data_sn: piece.data_sn,
         buffer_offset: piece.buffer_offset,
     };
-    OutgoingPdu::with_data(TargetHeader::DataIn(header), piece.data)
+    TargetPdu::with_data(TargetHeader::DataIn(header), piece.data)
 }
 
 /// The SCSI Response of a completed task.
-fn response(task: &Task, numbers: &Numbers) -> Option<OutgoingPdu> {
+fn response(task: &Task, numbers: &Numbers) -> Option<TargetPdu> {
     let answer = task.answer.as_ref()?;
     let header = ScsiResponse {
         residual: answer.residual,
@@ -455,11 +450,11 @@ fn response(task: &Task, numbers: &Numbers) -> Option<OutgoingPdu> {
     };
     let sense = answer.sense.as_ref();
     let data = sense.map_or_else(Bytes::new, |(sense, format)| sense_segment(&sense.encode(*format)));
-    Some(OutgoingPdu::with_data(TargetHeader::ScsiResponse(header), data.into()))
+    Some(TargetPdu::with_data(TargetHeader::ScsiResponse(header), data))
 }
 
 /// Updates ExpCmdSN and MaxCmdSN in a retained PDU.
-fn set_window(pdu: &mut OutgoingPdu, exp: CmdSn, max: CmdSn) {
+fn set_window(pdu: &mut TargetPdu, exp: CmdSn, max: CmdSn) {
     let (exp_cmd_sn, max_cmd_sn) = match &mut pdu.header {
         TargetHeader::NopIn(h) => (&mut h.exp_cmd_sn, &mut h.max_cmd_sn),
         TargetHeader::ScsiResponse(h) => (&mut h.exp_cmd_sn, &mut h.max_cmd_sn),

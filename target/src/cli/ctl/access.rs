@@ -7,11 +7,11 @@ use clap::{ArgGroup, Args, Subcommand};
 use super::client::Failure;
 use super::{CtlContext, absolute, of_target, show};
 use crate::cli::output;
-use crate::iscsi::access::Others;
-use crate::iscsi::sources::Network;
 use crate::manager::access::model::{
     AccessChanged, AccessRules, Account, ChangeAccess, Initiator, InitiatorSelector, MappedLun,
 };
+use crate::topology::access::Others;
+use crate::topology::sources::Network;
 
 pub(super) const ROUTE: &str = "/v1/access";
 

@@ -9,14 +9,14 @@ use lunkeep_common::text::address::TargetAddress;
 use super::client::Failure;
 use super::{CtlContext, absolute, list, lun, of_target, show};
 use crate::cli::output;
-use crate::iscsi::access::Others;
-use crate::iscsi::sources::Network;
 use crate::manager::access::model::TargetLogin;
 use crate::manager::model;
 use crate::settings::login::LoginKeys;
 use crate::settings::lun::LunSettings;
 use crate::settings::name;
 use crate::settings::spec::redirect_to;
+use crate::topology::access::Others;
+use crate::topology::sources::Network;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -13,7 +13,6 @@ use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::scsi::Lun;
 
 use crate::image::{DiskFormat, advice};
-use crate::iscsi::access::Selector;
 use crate::server::config::Settings;
 use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
@@ -27,6 +26,7 @@ use crate::settings::spec::{
 use crate::settings::token::Token;
 use crate::settings::{config, name, secret};
 use crate::store::StateLocation;
+use crate::topology::access::Selector;
 
 /// The flags of `serve`.
 #[derive(Clone, Debug, Args)]

@@ -9,9 +9,7 @@ use lunkeep_common::login::chap::ChapAlgorithm;
 
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
-use crate::iscsi::access::Others;
 use crate::iscsi::single_path::NamePattern;
-use crate::iscsi::sources::{Network, Sources};
 use crate::server::Server;
 use crate::server::config::IoEngine;
 use crate::settings::ceph::group_name;
@@ -24,8 +22,10 @@ use crate::settings::model::ServeSpec;
 use crate::settings::secret;
 use crate::settings::token::Token;
 use crate::store::known_disks::KnownDisks;
+use crate::topology::access::Others;
+use crate::topology::sources::{Network, Sources};
 use crate::volume::lun::Prepared;
-use crate::volume::open::server_config::server_setup;
+use crate::volume::open::server_config::server_config;
 
 // No doc comment: clap would take it for the description of `serve`.
 #[derive(Clone, Debug, Default, Args)]
@@ -156,9 +156,9 @@ pub(super) async fn start(
         tracing::info!(%error, "io_uring is unavailable; using threads for I/O");
     }
     let targets = || spec.targets.iter().zip(&prepared.targets);
-    let mut setup = server_setup(spec, prepared, known)?;
+    let mut setup = server_config(spec, prepared, known)?;
     setup.tracks_ejected = true;
-    let server = Server::launch(setup).await;
+    let server = Server::start_with(setup, spec.io_config()?).await;
     let server = server.map_err(|error| super::explain(&error, spec.is_tgtd))?;
     for (wanted, target) in targets() {
         for (number, lun) in wanted.images().filter(|(number, _)| target.luns.contains_key(number)) {

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use crate::iscsi::known_disks::SaveRequest;
 use crate::server::ServerHandle;
 use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
 use crate::store::{StateLocation, runtime};
 use crate::tasks;
+use crate::topology::known_disks::SaveRequest;
 
 /// The interval between background saves of `KnownDisks`. If a login is waiting for a save, the save starts
 /// immediately.

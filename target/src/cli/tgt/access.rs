@@ -156,7 +156,7 @@ impl Rules {
 /// Converts `ADDR`, `ADDR/BITS`, `[ADDR]` or `[ADDR]/BITS` to the form in which the server lists it.
 fn network(text: &str) -> Result<String> {
     let bare = text.replace(['[', ']'], "");
-    let network: crate::iscsi::sources::Network = bare.parse().map_err(Error::invalid)?;
+    let network: crate::topology::sources::Network = bare.parse().map_err(Error::invalid)?;
     // In tgt, a network with host bits set matches no address. Clearing those bits would admit more
     // initiators than tgt did.
     if bare.parse::<IpAddr>().is_err() && bare.parse::<IpNet>().is_ok_and(|net| net != net.trunc()) {

@@ -1,8 +1,8 @@
 //! Decides whether a change of access rules only takes access away.
 
-use crate::iscsi::access::{Entry, Grant, Others, ReadOnly, Selector};
 use crate::settings::access::AccessRules;
 use crate::settings::spec::Authentication;
+use crate::topology::access::{Entry, Grant, Others, ReadOnly, Selector};
 
 /// Whether `new` grants nothing that `old` denies. May say no where entries overlap. A removed entry counts as a
 /// restriction, since no removal widens access.

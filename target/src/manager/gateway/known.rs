@@ -12,12 +12,12 @@ use lunkeep_common::name::IscsiName;
 use super::config_store::call_ceph;
 use crate::gateway::GatewayError;
 use crate::gateway::known::{InitiatorDisks, KnownRecord, Places};
-use crate::iscsi::known_disks::learn;
 use crate::manager::inventory::Inventory;
 use crate::server::ServerHandle;
 use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
 use crate::tasks;
+use crate::topology::known_disks::learn;
 use crate::volume::lun::{Prepared, PreparedLun, gateway_of};
 
 /// How often the known disks are exchanged with other gateways. A login triggers an exchange immediately.

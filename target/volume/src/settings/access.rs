@@ -3,7 +3,7 @@
 use lunkeep_common::name::IscsiName;
 
 use super::spec::{Access, Authentication, Credential, LunView};
-use crate::iscsi::access::{Authenticates, Entry, Others, Rules};
+use crate::topology::access::{Authenticates, Entry, Others, Rules};
 
 pub type AccessRules = Rules<Authentication>;
 

@@ -21,11 +21,11 @@ use super::token::Token;
 #[cfg(feature = "cli")]
 use crate::gateway;
 use crate::iscsi::single_path::NamePattern;
-use crate::iscsi::sources::Sources;
 use crate::limits::MEMORY_BUDGET_DEFAULT;
 use crate::server::config::{IoConfig, PortalGroups, Redirect, Settings};
 use crate::settings::access::AccessLists as _;
 use crate::store::StateLocation;
+use crate::topology::sources::Sources;
 
 /// The settings of `serve`.
 #[derive(Clone, Debug)]

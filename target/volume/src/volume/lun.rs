@@ -21,7 +21,6 @@ use crate::device::Properties;
 #[cfg(feature = "cli")]
 use crate::gateway::GatewayLun;
 use crate::image::{self, Disk as _, DiskFormat, Format};
-use crate::iscsi::target::LunSetup;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
@@ -29,6 +28,7 @@ use crate::settings::paths::{absolute, is_rbd};
 use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec, Serial};
 use crate::store::lun_folder::{beside, is_same};
 use crate::store::{LunFolder, Naa, PortNumbers, stat};
+use crate::topology::target::LunConfig;
 
 /// Targets with open disks.
 #[derive(Debug)]
@@ -187,9 +187,9 @@ impl PreparedLun {
         }
     }
 
-    /// Builds the `LunSetup` with which the server exports this logical unit as LUN `number`.
-    pub fn setup(&self, number: u16) -> LunSetup {
-        LunSetup { number, unit: self.unit.clone(), properties: self.properties() }
+    /// Builds the `LunConfig` with which the server exports this logical unit as LUN `number`.
+    pub fn setup(&self, number: u16) -> LunConfig {
+        LunConfig { number, unit: self.unit.clone(), properties: self.properties() }
     }
 
     /// The NAA designator that initiators see.

@@ -88,9 +88,8 @@ pub fn is_child(path: &Path, parent: &Path, format: Format) -> io::Result<bool> 
     }
 }
 
-/// Records in an extended attribute of the image `parent` that it has a child image in `folder`. Release
-/// 0.1.1 relies on this attribute, and it is also needed if the parent is moved without its children. Does
-/// nothing if extended attributes are unsupported.
+/// Records in an extended attribute of the image `parent` that it has a child image in `folder`. That
+/// finds the children if the parent is moved without them. Does nothing if extended attributes are unsupported.
 pub fn note_folder(parent: &Path, folder: &Path) {
     let (Ok(parent), Ok(folder)) = (parent.canonicalize(), folder.canonicalize()) else { return };
     // A search for children covers the parent's own directory. Record `folder` only if it is a different

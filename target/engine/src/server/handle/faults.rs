@@ -1,7 +1,5 @@
 //! Fault injection. The caller checks that the operator has enabled it.
 
-mod compat;
-
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,7 +10,7 @@ use lunkeep_common::scsi::Asc;
 use super::sessions::closed_by;
 use super::{ChangeError, ServerHandle, SessionSelector, find};
 use crate::backend::SwappableDisk;
-use crate::iscsi::faults::{Chance, InjectedConnectionFault, Rule, RuleStatus, TooManyFaults};
+use crate::faults::{Chance, Fault, FaultStatus, InjectedConnectionFault, TooManyFaults};
 use crate::iscsi::session::SessionHandle;
 use crate::store::LunStateError;
 use crate::tasks;
@@ -40,7 +38,6 @@ pub enum FaultError {
 
 /// What a simulated power failure did.
 #[derive(Clone, Copy, Debug)]
-#[doc(hidden)]
 pub struct PowerCut {
     /// Number of sessions dropped.
     pub sessions: usize,
@@ -53,8 +50,7 @@ impl ServerHandle {
     ///
     /// # Errors
     /// Fails if the rule's LUN does not exist, or too many rules are active.
-    #[doc(hidden)]
-    pub fn add_rule(&self, rule: Rule) -> Result<u64, FaultError> {
+    pub fn add_fault(&self, rule: Fault) -> Result<u64, FaultError> {
         let unit = match &rule.lun {
             None => None,
             Some((target, number)) => {
@@ -77,7 +73,6 @@ impl ServerHandle {
     }
 
     /// Ends the isolation of one initiator or of all. Returns the number of rules removed.
-    #[doc(hidden)]
     pub fn heal(&self, initiator: Option<&IscsiName>) -> usize {
         let removed = self.shared.faults.heal(initiator);
         if removed > 0 {
@@ -87,8 +82,8 @@ impl ServerHandle {
     }
 
     /// All rules, including expired ones.
-    #[doc(hidden)]
-    pub fn rules(&self) -> Vec<RuleStatus> {
+    #[must_use]
+    pub fn faults(&self) -> Vec<FaultStatus> {
         self.shared.faults.all()
     }
 
@@ -140,7 +135,9 @@ impl ServerHandle {
     /// Simulates a power failure that lasts for `outage`: drops every session, refuses logins meanwhile, and
     /// resets every LUN to its power-on state. `loss` selects the blocks that volatile caches lose. With
     /// `only_aptpl`, registrations survive only if APTPL is set, whatever the settings.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    /// Fails if sessions do not close in time, or the reservations cannot be stored.
     pub async fn cut_power(
         &self,
         outage: Duration,
@@ -155,6 +152,14 @@ impl ServerHandle {
         }
         self.shared.draining.store(was_draining, Ordering::SeqCst);
         done
+    }
+
+    /// As [`Self::cut_power`], where volatile caches lose every block. Returns the number of sessions dropped.
+    ///
+    /// # Errors
+    /// As [`Self::cut_power`].
+    pub async fn power_cycle(&self, outage: Duration, only_aptpl: bool) -> Result<usize, FaultError> {
+        Ok(self.cut_power(outage, only_aptpl, Chance::ALWAYS).await?.sessions)
     }
 
     async fn lose_power(&self, only_aptpl: bool, loss: Chance) -> Result<PowerCut, FaultError> {

@@ -10,12 +10,12 @@ use lunkeep_common::name::{IscsiName, Tsih};
 
 use super::{ChangeError, Remaining, ServerHandle};
 use crate::backend::SwappableDisk;
-use crate::iscsi::known_disks::{Savers, disk_of};
 use crate::iscsi::session::SessionHandle;
 use crate::limits::LOGOUT_SECONDS;
 use crate::lun::unit::InterruptedCommands;
 use crate::store::known_disks::{Disks, KnownDisks};
 use crate::telemetry::events::EventKind;
+use crate::topology::known_disks::{Savers, disk_of};
 
 /// Time, beyond the drain timeout, that a dropped session gets to close.
 const END_MARGIN: Duration = Duration::from_secs(5);

@@ -9,16 +9,16 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::{ChangeError, LoggedOut, Remaining, ServerHandle, answer_all, leave, resume_all};
-use crate::iscsi::access::Grant;
-use crate::iscsi::config::{AccessList, Redirect};
 use crate::iscsi::session::SessionHandle;
 use crate::iscsi::single_path::NamePattern;
-use crate::iscsi::sources::Sources;
-use crate::iscsi::target::{LoginPolicy, Target};
-use crate::iscsi::topology::Topology;
 use crate::lun::unit::{InterruptedCommands, Unit};
 use crate::tasks;
 use crate::telemetry::events::EventKind;
+use crate::topology::Topology;
+use crate::topology::access::Grant;
+use crate::topology::config::{AccessList, Redirect};
+use crate::topology::sources::Sources;
+use crate::topology::target::{LoginPolicy, Target};
 
 /// The settings of a target that can change at run time, apart from its LUNs.
 #[derive(Clone, Debug)]

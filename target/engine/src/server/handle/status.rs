@@ -9,10 +9,10 @@ use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort, Tsih};
 
 use super::{ServerHandle, SessionSelector};
 use crate::device::reservation::Record;
-use crate::iscsi::config::{PortalGroups, Redirect};
 use crate::iscsi::trace::{TooManyTraces, Traced};
 use crate::telemetry::counters::{CommandTotals, Totals};
 use crate::telemetry::events::Events;
+use crate::topology::config::{PortalGroups, Redirect};
 
 /// The current status of a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,7 +136,7 @@ impl ServerHandle {
         let targets: Vec<_> = topology.targets.values().map(Arc::clone).collect();
         drop(topology);
         let status = |target: &Arc<_>| {
-            let target: &crate::iscsi::target::Target = target;
+            let target: &crate::topology::target::Target = target;
             let luns = target.units.iter().map(|(number, unit)| {
                 let (totals, device) = (unit.counters.totals(), unit.lock());
                 let status = LunStatus {

@@ -87,10 +87,6 @@ pub use pack::compact;
 pub use recover::recover_unflushed;
 pub(super) use recover::{is_recoverable, stamp};
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::recover_unflushed as take_up;
-
 /// The signature at the start of a VHDX file (MS-VHDX 2.2.1).
 pub const SIGNATURE: &[u8; 8] = b"vhdxfile";
 

@@ -36,10 +36,6 @@ use super::task_set::{Continuation, Phase};
 use super::unit::{Attached, LogicalUnit};
 use records::ListId;
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::CopyIo as Leg;
-
 /// A third-party copy for the caller to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Copy {
@@ -179,11 +175,6 @@ impl LogicalUnit {
             return Step::Done(Completion::check_condition(sense));
         }
         self.advance(task, pass.nexus, info.reservation, Ok(Next::Media { op, then: Continuation::Complete }))
-    }
-
-    #[doc(hidden)]
-    pub fn begin_leg(&mut self, task: TaskId, pass: &CopyPass, leg: CopyIo) -> Step {
-        self.begin_copy_io(task, pass, leg)
     }
 
     /// Starts a validated copy command.

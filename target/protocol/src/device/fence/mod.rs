@@ -50,10 +50,6 @@ use super::task_set::{Aborted, Continuation, Phase};
 use super::unit::LogicalUnit;
 use crate::limits::{FENCE_ROUNDS_OVERTAKEN_MAX, RESERVATION_COMMANDS_WAITING_MAX};
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::RemoteChange as Followed;
-
 /// The I/O to drain before a reservation change can take effect.
 #[derive(Debug)]
 pub struct Fence {

@@ -28,7 +28,3 @@ pub use apply::{Change, PrContext, Refusal, apply};
 pub use read::{Reported, read};
 pub use record::{Holder, Record, Registration, Reservation};
 pub use request::{Parameters, PrOut};
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::PrContext as World;

@@ -392,7 +392,7 @@ fn play(case: &mut Case, what: Input) -> String {
     }
     for cid in [CID, OTHER] {
         while let Some(pdu) = case.peer.session.poll_transmit(cid) {
-            out.push(sent(&received(pdu)));
+            out.push(sent(&pdu));
         }
     }
     if let Err(fault) = handled {

@@ -113,7 +113,7 @@ impl World {
 
     fn transmit(&mut self, at: usize) {
         let link = &mut self.links[at];
-        link.in_flight.extend(self.peer.session.poll_transmit(link.cid).map(received));
+        link.in_flight.extend(self.peer.session.poll_transmit(link.cid));
     }
 
     /// Lets the initiator receive one PDU. It acknowledges statuses only with its next request, and a write

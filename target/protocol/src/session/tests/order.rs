@@ -22,8 +22,7 @@ fn long_reads_are_not_interleaved() {
         let task = peer.read(itt, 1 << 18);
         peer.good(task, &long);
     }
-    let first: Vec<_> =
-        std::iter::from_fn(|| peer.session.poll_transmit(CID)).take(2).map(received).collect();
+    let first: Vec<_> = std::iter::from_fn(|| peer.session.poll_transmit(CID)).take(2).collect();
     assert_eq!(tags(&first), [1, 1]);
     let short = peer.read(3, 16);
     peer.good(short, &[3; 16]);

@@ -12,11 +12,11 @@ use super::write::{self, NameSecret};
 use crate::backend::file::HostFileError;
 use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
 use crate::image::BlockFile as _;
-use crate::iscsi::access::Selector;
 use crate::limits::CONFIG_LEN_MAX;
 use crate::settings::access::AccessRules;
 use crate::settings::model::ServeSpec;
 use crate::settings::spec::LunAddress;
+use crate::topology::access::Selector;
 
 /// Why a configuration file cannot be edited.
 #[derive(Debug, thiserror::Error)]

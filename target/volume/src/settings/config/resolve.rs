@@ -17,7 +17,6 @@ use super::tables::List;
 use super::tables::{At, File, Limits, Lun, Portal, Reservations, Target, Web};
 use crate::ceph::ClientConfig;
 use crate::gateway;
-use crate::iscsi::sources::Sources;
 use crate::limits::{CONNECTIONS_PER_SESSION_MAX, SESSION_MEMORY_MIN};
 use crate::server::config::{ColdResetPolicy, PortalGroups, Redirect, Settings};
 use crate::settings::ceph::{CephSpec, group_name};
@@ -34,6 +33,7 @@ use crate::settings::spec::{
 };
 use crate::settings::token::Token;
 use crate::store::StateLocation;
+use crate::topology::sources::Sources;
 use lunkeep_common::config::size;
 use lunkeep_common::login::chap::ChapAlgorithm;
 

@@ -6,8 +6,8 @@
 use toml_edit::{DocumentMut, Item, Table, Value, value};
 
 use super::write::{self, NameSecret};
-use crate::iscsi::access::Others;
 use crate::settings::access::AccessRules;
+use crate::topology::access::Others;
 
 /// The `allow_from` that stands for no rule. A configured list is never stored like this, since networks are
 /// written with a prefix length and without host bits.

@@ -2,10 +2,10 @@
 
 use toml_edit::{Array, InlineTable, Value};
 
-use crate::iscsi::access::{Entry, ReadOnly, Selector};
 use crate::settings::access::AccessRules;
 use crate::settings::login::LoginKeys;
 use crate::settings::spec::{Authentication, Credential};
+use crate::topology::access::{Entry, ReadOnly, Selector};
 
 /// Returns the TOML key and value that refer to a credential's secret. The string argument says where the
 /// credential is used, since one target can have the same user name in several places.

@@ -13,7 +13,6 @@ use toml_edit::{DocumentMut, InlineTable, Item, Table, TableLike, Value, value};
 
 use super::model::SavedConfig;
 
-use crate::iscsi::access::ReadOnly;
 use crate::server::config::{ColdResetPolicy, PortalGroups};
 use crate::settings::access::AccessRules;
 use crate::settings::config::write::{self, list, table};
@@ -23,6 +22,7 @@ use crate::settings::lun::Kind;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::name;
 use crate::settings::spec::parse_listen;
+use crate::topology::access::ReadOnly;
 
 pub(crate) const FILE: &str = "lab.toml";
 pub(super) const SECRETS: &str = "lab.toml.secrets";

@@ -13,12 +13,12 @@ use lunkeep_common::name::IscsiName;
 use crate::gateway::GatewayError;
 use crate::gateway::history::{Binding, History};
 use crate::image::Disk as _;
-use crate::iscsi::access::{Others, Selector};
-use crate::iscsi::config::LunMap;
 use crate::settings::access::AccessRules;
 use crate::settings::ceph::CephSpec;
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::paths::is_rbd;
+use crate::topology::access::{Others, Selector};
+use crate::topology::config::LunMap;
 use crate::volume::lun::{PreparedLun, gateway_of};
 
 /// A number under which an initiator sees a LUN.

@@ -12,19 +12,17 @@ use crate::device::{
     CommandLimits, Identity, LogicalUnitConfig, ModeParameters, SavedParameters, TaskLimits,
 };
 use crate::image::{Disk, Geometry};
-use crate::iscsi::target::{LoginPolicy, TargetSetup};
 use crate::server::config::{
-    AccessList, Announce, LunConfig, PortalConfig, ReservationConfig, ServerConfig, ServerSetup, Settings,
-    TargetConfig, UnitConfig,
+    Announce, LoginPolicy, PortalConfig, ReservationConfig, ServerConfig, Settings, TargetConfig, UnitConfig,
 };
 use crate::server::shape_of;
 use crate::settings::access::AccessRules;
 use crate::settings::login::LoginKeys;
 use crate::settings::model::ServeSpec;
-use crate::settings::spec::{self, Access, Authentication, Credential, LunView, PortalSpec};
+use crate::settings::spec::{self, Authentication, Credential, PortalSpec};
 use crate::store::known_disks::KnownDisks;
 use crate::store::{AlwaysOwner, LunFolder, LunStateStore as _, Naa};
-use crate::volume::lun::{Prepared, PreparedTarget};
+use crate::volume::lun::Prepared;
 
 /// The initial mode parameters of a `write_through` LUN. They apply until an initiator saves different
 /// values.
@@ -35,10 +33,14 @@ pub(crate) const WRITE_THROUGH: SavedParameters = SavedParameters::new(ModeParam
     task_aborted_status: false,
 });
 
-/// The engine's setup for serving `prepared` with the settings of `spec`.
-pub fn server_setup(spec: &ServeSpec, prepared: &Prepared, known: KnownDisks) -> Result<ServerSetup, String> {
+/// The engine's configuration for serving `prepared` with the settings of `spec`.
+pub fn server_config(
+    spec: &ServeSpec,
+    prepared: &Prepared,
+    known: KnownDisks,
+) -> Result<ServerConfig, String> {
     let targets = spec.targets.iter().zip(&prepared.targets).map(|(wanted, target)| {
-        Ok(TargetSetup {
+        Ok(TargetConfig {
             name: target.name.clone(),
             alias: target.alias.clone(),
             luns: target.luns.iter().map(|(number, lun)| lun.setup(*number)).collect(),
@@ -47,30 +49,18 @@ pub fn server_setup(spec: &ServeSpec, prepared: &Prepared, known: KnownDisks) ->
             redirect: target.redirect.clone(),
         })
     });
-    Ok(ServerSetup {
+    Ok(ServerConfig {
         portals: spec.listeners().iter().map(portal).collect(),
         targets: targets.collect::<Result<_, String>>()?,
         discovery_authentication: authentication(&spec.discovery),
         discovery_sources: spec.discovery_sources.clone(),
         settings: spec.settings.clone(),
         port_numbers: prepared.port_numbers.clone(),
-        io: spec.io_config()?,
         single_path: spec.single_path.clone(),
         chap_algorithms: spec.chap_algorithms.clone(),
         known,
         tracks_ejected: false,
     })
-}
-
-/// Builds the public `ServerConfig`, which is a subset of the setup that `server_setup` returns.
-pub fn server_config(spec: &ServeSpec, prepared: &Prepared) -> ServerConfig {
-    ServerConfig {
-        port_numbers: prepared.port_numbers.clone(),
-        portals: spec.listeners().iter().map(portal).collect(),
-        targets: prepared.targets.iter().map(target_config).collect(),
-        discovery_authentication: authentication(&spec.discovery),
-        settings: spec.settings.clone(),
-    }
 }
 
 fn portal(spec: &PortalSpec) -> PortalConfig {
@@ -81,23 +71,6 @@ fn portal(spec: &PortalSpec) -> PortalConfig {
     PortalConfig { listen: spec.listen, announce, group: spec.group }
 }
 
-/// The engine's configuration of one target.
-fn target_config(target: &PreparedTarget) -> TargetConfig {
-    TargetConfig {
-        name: target.name.clone(),
-        alias: target.alias.clone(),
-        luns: target
-            .luns
-            .iter()
-            .map(|(number, lun)| LunConfig { number: *number, unit: lun.unit.clone() })
-            .collect(),
-        authentication: authentication(&target.authentication),
-        access: access(&target.access),
-        portal_groups: target.portal_groups.clone(),
-        redirect: target.redirect.clone(),
-    }
-}
-
 /// The engine's form of a target's access rules and login keys.
 pub fn login_policy(
     access: &AccessRules,
@@ -105,22 +78,6 @@ pub fn login_policy(
     settings: &Settings,
 ) -> Result<LoginPolicy, String> {
     Ok(LoginPolicy { access: access.map(authentication), offer: Some(keys.offer(&settings.offer)?) })
-}
-
-fn access(access: &Access) -> AccessList {
-    match access {
-        Access::Everyone => AccessList::Everyone,
-        Access::Only(allowed) => {
-            AccessList::Only(allowed.iter().map(|(name, view)| (name.clone(), map(view))).collect())
-        }
-    }
-}
-
-fn map(view: &LunView) -> Option<std::collections::BTreeMap<u16, u16>> {
-    match view {
-        LunView::All => None,
-        LunView::Map(map) => Some(map.clone()),
-    }
 }
 
 /// Builds the engine's configuration of a logical unit. Reservations and mode parameters are stored in

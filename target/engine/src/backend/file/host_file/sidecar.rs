@@ -42,20 +42,10 @@ impl HostFile {
         self.allows_sidecar.store(allowed && self.device.is_none(), Ordering::Relaxed);
     }
 
-    #[doc(hidden)]
-    pub fn allow_companion(&self, allowed: bool) {
-        self.allow_sidecar(allowed);
-    }
-
     /// Whether a sidecar exists, which means that a writer has not closed the image.
     #[must_use]
     pub fn has_sidecar(&self) -> bool {
         self.sidecar_path().is_ok_and(|path| path.exists())
-    }
-
-    #[doc(hidden)]
-    pub fn was_left(&self) -> bool {
-        self.has_sidecar()
     }
 
     pub(super) fn adopted(&self) -> MutexGuard<'_, Option<PathBuf>> {

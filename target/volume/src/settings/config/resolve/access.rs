@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use lunkeep_common::name::IscsiName;
 
 use super::Resolver;
-use crate::iscsi::access::{Entry, Grant, ReadOnly, Selector};
 use crate::settings::access::AccessRules;
 use crate::settings::config::tables::{At, Chap, Initiator, Protection, Target};
 use crate::settings::model::{LunSource, TargetSpec};
 use crate::settings::secret;
 use crate::settings::spec::{Authentication, Credential};
+use crate::topology::access::{Entry, Grant, ReadOnly, Selector};
 
 impl Resolver<'_> {
     pub(super) fn access(&mut self, table: &Target, luns: &BTreeMap<u16, LunSource>) -> AccessRules {

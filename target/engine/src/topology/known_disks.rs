@@ -34,13 +34,13 @@ pub(crate) fn disk_of(unit: &Unit) -> u64 {
         ^ unit.swappable().map_or(0, SwappableDisk::medium_id)
 }
 
-pub(super) fn name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {
+pub(crate) fn name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {
     format!("{initiator} {target}")
 }
 
 /// The `KnownDisks` map key for all sessions between an initiator and a target. It omits the ISID, because
 /// libiscsi (used by QEMU) reconnects with a new ISID.
-pub(super) fn node_name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {
+pub(crate) fn node_name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {
     format!("{} {}", initiator.name, target.name)
 }
 
@@ -69,14 +69,14 @@ pub fn learn(
 
 /// The disks last seen by each nexus that is not logged in. The oldest nexuses are evicted first.
 #[derive(Debug, Default)]
-pub(super) struct AbsentNexuses {
+pub(crate) struct AbsentNexuses {
     by_nexus: HashMap<String, (u64, Disks)>,
     by_age: BTreeMap<u64, String>,
     disks: usize,
 }
 
 impl AbsentNexuses {
-    pub(super) fn keep(&mut self, key: String, disks: Disks) {
+    pub(crate) fn keep(&mut self, key: String, disks: Disks) {
         self.take(&key);
         if disks.is_empty() {
             return;
@@ -92,20 +92,20 @@ impl AbsentNexuses {
         }
     }
 
-    pub(super) fn replace_disk(&mut self, old: u64, new: u64) {
+    pub(crate) fn replace_disk(&mut self, old: u64, new: u64) {
         let disks = self.by_nexus.values_mut().flat_map(|(_, disks)| disks.values_mut());
         disks.filter(|disk| **disk == old).for_each(|disk| *disk = new);
     }
 
-    pub(super) fn get(&self, key: &str) -> Option<&Disks> {
+    pub(crate) fn get(&self, key: &str) -> Option<&Disks> {
         self.by_nexus.get(key).map(|(_, disks)| disks)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (String, Disks)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (String, Disks)> {
         self.by_nexus.iter().map(|(key, (_, disks))| (key.clone(), disks.clone()))
     }
 
-    pub(super) fn take(&mut self, key: &str) -> Disks {
+    pub(crate) fn take(&mut self, key: &str) -> Disks {
         let Some((age, disks)) = self.by_nexus.remove(key) else { return Disks::new() };
         self.by_age.remove(&age);
         self.disks -= disks.len();
@@ -163,26 +163,26 @@ impl Savers {
 /// session's I/O waits until all are persisted. Otherwise a killed server would restart believing that the
 /// initiator still uses the old disk.
 #[derive(Debug)]
-pub(super) struct Scans {
+pub(crate) struct Scans {
     savers: Arc<Savers>,
     completed: AtomicU32,
     saved: AtomicU32,
 }
 
 impl Scans {
-    pub(super) const fn new(savers: Arc<Savers>) -> Self {
+    pub(crate) const fn new(savers: Arc<Savers>) -> Self {
         Self { savers, completed: AtomicU32::new(0), saved: AtomicU32::new(0) }
     }
 
-    pub(super) fn add(&self) {
+    pub(crate) fn add(&self) {
         self.completed.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub(super) fn are_unsaved(&self) -> bool {
+    pub(crate) fn are_unsaved(&self) -> bool {
         self.saved.load(Ordering::SeqCst) < self.completed.load(Ordering::SeqCst)
     }
 
-    pub(super) async fn save(&self) {
+    pub(crate) async fn save(&self) {
         let completed = self.completed.load(Ordering::SeqCst);
         self.savers.save_one().await;
         self.saved.fetch_max(completed, Ordering::SeqCst);

@@ -1,18 +1,15 @@
-//! Portals, targets and the settings of sessions.
+//! Portals, redirections and the settings of sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::login::TaskReporting;
 use lunkeep_common::login::offer::Offer;
-use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::text::address::TargetAddress;
 
 use crate::limits::LOGINS_MAX;
-use crate::lun::config::UnitConfig;
 use crate::session::SessionSettings;
 
 /// A portal: an address to listen on.
@@ -33,25 +30,6 @@ pub struct Announce {
     pub host: String,
     /// Port; the portal's own when absent.
     pub port: Option<u16>,
-}
-
-/// One target.
-#[derive(Debug)]
-pub struct TargetConfig {
-    /// TargetName.
-    pub name: IscsiName,
-    /// TargetAlias.
-    pub alias: Option<String>,
-    /// Its logical units.
-    pub luns: Vec<LunConfig>,
-    /// The authentication that logins need.
-    pub authentication: Authentication,
-    /// The allowed initiators and their LUN masks.
-    pub access: AccessList,
-    /// The portal groups that serve the target.
-    pub portal_groups: PortalGroups,
-    /// If set, new logins are redirected.
-    pub redirect: Option<Redirect>,
 }
 
 /// The portal groups in which a target has a port.
@@ -82,16 +60,6 @@ pub struct Redirect {
     pub to: TargetAddress,
     /// Whether the target has moved permanently (0102h) or temporarily (0101h).
     pub permanent: bool,
-}
-
-/// One LUN of a target.
-#[derive(Clone, Debug)]
-pub struct LunConfig {
-    /// LUN, 0 to 16383.
-    pub number: u16,
-    /// The logical unit. Targets that hold the same `Arc` export the same unit, and share its task set,
-    /// reservations and unit attentions.
-    pub unit: Arc<UnitConfig>,
 }
 
 /// Which initiators may send TARGET COLD RESET. Like a power cycle, the reset drops non-persistent

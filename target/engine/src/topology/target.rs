@@ -7,7 +7,7 @@ use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::IscsiName;
 
 use super::access::{Grant, Rules};
-use super::config::{AccessList, LunConfig, PortalGroups, Redirect, TargetConfig};
+use super::config::{AccessList, PortalGroups, Redirect};
 use crate::device::Properties;
 use crate::lun::config::UnitConfig;
 use crate::lun::unit::LunView;
@@ -26,13 +26,16 @@ pub(crate) struct Target {
 /// The access rules and login keys of a target.
 #[derive(Clone, Debug)]
 pub struct LoginPolicy {
+    #[doc(hidden)]
     pub access: Rules<Authentication>,
     /// The login keys to offer; `None` uses the server's.
     pub offer: Option<ValidOffer>,
 }
 
 impl LoginPolicy {
-    pub(crate) fn new(authentication: Authentication, list: AccessList) -> Self {
+    /// Admits the initiators in `list` that pass `authentication`.
+    #[must_use]
+    pub fn new(authentication: Authentication, list: AccessList) -> Self {
         let access = match list {
             AccessList::Everyone => Rules::open(authentication),
             AccessList::Only(list) => Rules::only(authentication, list),
@@ -41,43 +44,55 @@ impl LoginPolicy {
     }
 }
 
-/// A target to be served. The public [`TargetConfig`] is converted to it.
+/// A target to be served. Start from [`TargetConfig::new`].
 #[derive(Debug)]
-pub struct TargetSetup {
+pub struct TargetConfig {
+    /// TargetName.
     pub name: IscsiName,
+    /// TargetAlias.
     pub alias: Option<String>,
-    pub luns: Vec<LunSetup>,
+    /// Its logical units.
+    pub luns: Vec<LunConfig>,
+    /// Who may log in, and which LUNs each initiator sees.
     pub logins: LoginPolicy,
+    /// The portal groups that serve the target.
     pub portal_groups: PortalGroups,
+    /// If set, new logins are redirected.
     pub redirect: Option<Redirect>,
 }
 
-impl From<TargetConfig> for TargetSetup {
-    fn from(config: TargetConfig) -> Self {
-        let TargetConfig { name, alias, luns, authentication, access, portal_groups, redirect } = config;
-        let luns = luns.into_iter().map(LunSetup::from).collect();
-        Self { name, alias, luns, logins: LoginPolicy::new(authentication, access), portal_groups, redirect }
+impl TargetConfig {
+    /// A target in all portal groups.
+    #[must_use]
+    pub const fn new(name: IscsiName, luns: Vec<LunConfig>, logins: LoginPolicy) -> Self {
+        Self { name, alias: None, luns, logins, portal_groups: PortalGroups::All, redirect: None }
     }
 }
 
-/// A LUN to be served. The public [`LunConfig`] is converted to this type.
-#[derive(Debug)]
-pub struct LunSetup {
+/// One LUN of a target.
+#[derive(Clone, Debug)]
+pub struct LunConfig {
+    /// LUN, 0 to 16383.
     pub number: u16,
+    /// The logical unit. Targets that hold the same `Arc` export the same unit, and share its task set,
+    /// reservations and unit attentions.
     pub unit: Arc<UnitConfig>,
     /// The logical unit's properties. Ignored if another target already exports the unit.
+    #[doc(hidden)]
     pub properties: Properties,
 }
 
-impl From<LunConfig> for LunSetup {
-    fn from(LunConfig { number, unit }: LunConfig) -> Self {
+impl LunConfig {
+    /// Exports `unit` as LUN `number`.
+    #[must_use]
+    pub fn new(number: u16, unit: Arc<UnitConfig>) -> Self {
         Self { number, properties: Properties::of(&unit.device), unit }
     }
 }
 
 impl Target {
-    pub(crate) fn new(setup: TargetSetup, units: LunView) -> Self {
-        let TargetSetup { name, alias, logins, portal_groups, redirect, .. } = setup;
+    pub(crate) fn new(setup: TargetConfig, units: LunView) -> Self {
+        let TargetConfig { name, alias, logins, portal_groups, redirect, .. } = setup;
         Self { name, alias, logins, portal_groups, redirect, units }
     }
 

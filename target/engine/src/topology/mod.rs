@@ -3,16 +3,25 @@
 //! A logical unit is built once, however many targets export it, so they share its reservations, tasks and
 //! unit attentions.
 
+pub mod access;
+pub mod config;
+pub(crate) mod error;
+pub mod known_disks;
+pub mod sources;
+pub(crate) mod stored;
+pub mod target;
+pub(crate) mod view;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 
 use lunkeep_common::login::target_side::LoginRefusal;
 use lunkeep_common::name::{InitiatorPort, IscsiName, PortalGroupTag, TargetPort};
 
-use super::config::{PortalGroups, Settings};
-use super::error::StartError;
-use super::stored::{Export, LoadPlan, Stored, StoredUnit, exports};
-use super::target::{LunSetup, Target, TargetSetup};
+use self::config::{PortalGroups, Settings};
+use self::error::StartError;
+use self::stored::{Export, LoadPlan, Stored, StoredUnit, exports};
+use self::target::{LunConfig, Target, TargetConfig};
 use crate::device::{ExportPort, Nexus, ReservationSetup, Unflushed};
 use crate::limits::TARGETS_REMOVED_REMEMBERED_MAX;
 use crate::lun::config::UnitConfig;
@@ -107,13 +116,13 @@ impl Topology {
     }
 
     /// Validates new targets, and lists the state to load before [`Topology::add_targets`].
-    pub(crate) fn plan_targets(&self, configs: &[TargetSetup]) -> Result<LoadPlan, StartError> {
+    pub(crate) fn plan_targets(&self, configs: &[TargetConfig]) -> Result<LoadPlan, StartError> {
         self.ports_of_new(configs)?;
         self.plan(exports(configs.iter().map(|config| (&config.name, &config.luns[..])))?)
     }
 
     /// Validates a new LUN, and lists the state to load before [`Topology::add_lun`].
-    pub(crate) fn plan_lun(&self, target: &Target, lun: &LunSetup) -> Result<LoadPlan, StartError> {
+    pub(crate) fn plan_lun(&self, target: &Target, lun: &LunConfig) -> Result<LoadPlan, StartError> {
         check_new_lun(target, lun)?;
         self.plan(exports([(&target.name, std::slice::from_ref(lun))])?)
     }
@@ -140,7 +149,7 @@ impl Topology {
     /// The ports of targets that are to be added.
     fn ports_of_new(
         &self,
-        configs: &[TargetSetup],
+        configs: &[TargetConfig],
     ) -> Result<BTreeMap<IscsiName, Vec<TargetPort>>, StartError> {
         let mut all = BTreeMap::new();
         for config in configs {
@@ -162,7 +171,7 @@ impl Topology {
     /// Fails without adding a target if a name is taken, a target has no portal, or there are too many ports.
     pub(crate) fn add_targets(
         &mut self,
-        configs: Vec<TargetSetup>,
+        configs: Vec<TargetConfig>,
         settings: &Settings,
         stored: Stored,
     ) -> Result<(), StartError> {
@@ -204,7 +213,7 @@ impl Topology {
     pub(crate) fn add_lun(
         &mut self,
         target: &Arc<Target>,
-        lun: &LunSetup,
+        lun: &LunConfig,
         settings: &Settings,
         stored: Stored,
     ) -> Result<(), StartError> {
@@ -366,7 +375,7 @@ fn numbered(ports: impl IntoIterator<Item = TargetPort>, numbers: &PortNumbers) 
     numbered.collect()
 }
 
-fn check_new_lun(target: &Target, lun: &LunSetup) -> Result<(), StartError> {
+fn check_new_lun(target: &Target, lun: &LunConfig) -> Result<(), StartError> {
     let (name, number) = (target.name.clone(), lun.number);
     if target.units.contains_key(&number) {
         return Err(StartError::DuplicateLun { name, number });

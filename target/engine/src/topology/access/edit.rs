@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use lunkeep_common::scsi::Lun;
 
 use super::{Authenticates, Entry, Grant, Others, ReadOnly, Rules, Selector};
-use crate::iscsi::config::LunMap;
+use crate::topology::config::LunMap;
 
 impl<A: Default> Default for Rules<A> {
     fn default() -> Self {

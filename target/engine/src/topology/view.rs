@@ -40,12 +40,12 @@ impl ViewState {
     /// Whether the server emulates `tgtd`. In that mode a LUN rescan stays valid for the initiator's later
     /// sessions, because test suites often replace a LUN's file, scan it in one session, and do I/O in the
     /// next.
-    pub(super) fn is_tgtd(&self) -> bool {
+    pub(crate) fn is_tgtd(&self) -> bool {
         self.units.values().any(|unit| unit.config.reservations.store.medium().is_some())
     }
 
     /// Whether the initiator last saw a different disk than `unit` under `lun`.
-    pub(super) fn is_swapped(&self, lun: Lun, unit: &Unit) -> bool {
+    pub(crate) fn is_swapped(&self, lun: Lun, unit: &Unit) -> bool {
         !self.former.is_empty()
             && lun
                 .number()
@@ -56,7 +56,7 @@ impl ViewState {
     /// Merges the disks that this session has seen into `disks`, which covers all sessions of its initiator.
     /// Does not overwrite the entry for a LUN that this session has yet to rescan, since another session may
     /// have rescanned it.
-    pub(super) fn add_to(&self, disks: &mut Disks) {
+    pub(crate) fn add_to(&self, disks: &mut Disks) {
         for (number, disk) in self.known_disks() {
             if !self.former.contains_key(&number) || !disks.contains_key(&number) {
                 disks.insert(number, disk);
@@ -65,13 +65,13 @@ impl ViewState {
     }
 
     /// The disk that the initiator last saw under each LUN number.
-    pub(super) fn known_disks(&self) -> Disks {
+    pub(crate) fn known_disks(&self) -> Disks {
         let present = self.units.iter().map(|(number, unit)| (*number, disk_of(unit)));
         self.removed.clone().into_iter().chain(present).chain(self.former.clone()).collect()
     }
 
     /// The disks, by LUN number, that the initiator may access without first rescanning the LUN.
-    pub(super) fn usable_disks(&self) -> Disks {
+    pub(crate) fn usable_disks(&self) -> Disks {
         let present = self.units.iter().map(|(number, unit)| (*number, disk_of(unit)));
         present.filter(|(number, disk)| self.former.get(number).is_none_or(|former| former == disk)).collect()
     }
@@ -174,14 +174,14 @@ impl View {
 
     /// Records which LUNs were replaced or removed since the nexus's previous session. `disks` is the
     /// LUN-to-disk mapping that the previous session saw.
-    pub(super) fn inherit(&self, mut disks: Disks) {
+    pub(crate) fn inherit(&self, mut disks: Disks) {
         self.update(|seen| {
             disks.retain(|number, disk| seen.units.get(number).is_none_or(|unit| disk_of(unit) != *disk));
             seen.former = disks;
         });
     }
 
-    pub(super) fn replace_disk(&self, old: u64, new: u64) {
+    pub(crate) fn replace_disk(&self, old: u64, new: u64) {
         self.update(|seen| {
             seen.former.values_mut().filter(|disk| **disk == old).for_each(|disk| *disk = new);
         });
@@ -189,7 +189,7 @@ impl View {
 
     /// Tracks the initiator's rescan of `lun` with [`Scan::advance`]. Once the rescan is done, forgets the
     /// disk that had this LUN number before.
-    pub(super) fn scan(&self, lun: Lun, isid: Isid, cdb: &[u8]) -> (Scan, bool) {
+    pub(crate) fn scan(&self, lun: Lun, isid: Isid, cdb: &[u8]) -> (Scan, bool) {
         let number = lun.number().unwrap_or_default();
         let before = self.hold().scans.get(&number).copied().unwrap_or_default();
         let (mut scan, is_admitted) = before.advance(isid, cdb);
@@ -213,7 +213,7 @@ impl View {
     }
 
     /// The number of LUNs that the initiator has yet to scan.
-    pub(super) fn unscanned(&self) -> usize {
+    pub(crate) fn unscanned(&self) -> usize {
         self.hold().former.len()
     }
 
@@ -223,7 +223,7 @@ impl View {
     }
 }
 
-pub(super) fn attach(unit: &Unit, id: NexusId, nexus: &Nexus, is_read_only: bool) {
+pub(crate) fn attach(unit: &Unit, id: NexusId, nexus: &Nexus, is_read_only: bool) {
     let mut device = unit.lock();
     device.attach(id, nexus.clone());
     if is_read_only {

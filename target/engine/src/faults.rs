@@ -8,7 +8,6 @@
 //!
 //! The daemon decides whether fault injection is allowed at all.
 
-mod compat;
 mod corruption;
 
 use std::collections::BTreeMap;
@@ -24,7 +23,6 @@ use lunkeep_common::scsi::opcode_table::{Lookup, MediumAccess, ReservationRule, 
 use tokio_util::sync::CancellationToken;
 use twox_hash::XxHash64;
 
-pub use self::compat::{Fault, FaultEffect, FaultStatus};
 pub(crate) use self::corruption::CorruptRead;
 use self::corruption::Corruption;
 use crate::device::{Completion, MediaOp, TaskId};
@@ -33,8 +31,7 @@ use crate::lun::unit::Unit;
 
 /// What a rule does.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[doc(hidden)]
-pub enum Effect {
+pub enum FaultEffect {
     /// Delay the command's first I/O by this long. Copies and erasures are not delayed.
     Delay(Duration),
     /// Complete the command with this result, without running it.
@@ -51,14 +48,15 @@ pub enum Effect {
 
 /// A probability, with the seed that decides each case.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[doc(hidden)]
 pub struct Chance {
     /// From 0 to 1.
     pub probability: f64,
+    /// The same seed gives the same decisions.
     pub seed: u64,
 }
 
 impl Chance {
+    /// Certainty.
     pub const ALWAYS: Self = Self { probability: 1.0, seed: 0 };
 
     pub(crate) fn hits(self, case: u64) -> bool {
@@ -131,10 +129,9 @@ impl std::fmt::Display for FaultOperation {
 
 /// A fault injection rule: its effect, the commands that it matches, and its lifetime.
 #[derive(Clone, Debug, PartialEq)]
-#[doc(hidden)]
-pub struct Rule {
+pub struct Fault {
     /// The effect on matching commands.
-    pub effect: Effect,
+    pub effect: FaultEffect,
     /// The target and LUN to match; `None` matches all.
     pub lun: Option<(IscsiName, u16)>,
     /// The initiator to match; `None` matches all.
@@ -145,6 +142,7 @@ pub struct Rule {
     pub blocks: Option<RangeInclusive<u64>>,
     /// The target's end of the connection. An unspecified address matches all with that port.
     pub portal: Option<SocketAddr>,
+    /// The session to match; `None` matches all.
     pub session: Option<Tsih>,
     /// Which of the matching commands are affected. The others go on to the next rule.
     pub chance: Chance,
@@ -158,12 +156,11 @@ pub struct Rule {
 
 /// A rule and its statistics.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
-pub struct RuleStatus {
+pub struct FaultStatus {
     /// Its number.
     pub number: u64,
     /// The rule.
-    pub rule: Rule,
+    pub fault: Fault,
     /// Number of commands affected so far.
     pub met: u32,
     /// Whether the rule has expired or reached its count.
@@ -178,7 +175,7 @@ pub struct TooManyFaults;
 #[derive(Debug)]
 struct Entry {
     number: u64,
-    rule: Rule,
+    rule: Fault,
     /// The logical unit, resolved when the rule was added. Initiators may see it under other numbers.
     unit: Option<Weak<Unit>>,
     /// Number of matching commands so far.
@@ -189,7 +186,25 @@ struct Entry {
     released: CancellationToken,
 }
 
-impl Rule {
+impl Fault {
+    /// A rule with this effect on every command, until it is removed.
+    #[must_use]
+    pub const fn new(effect: FaultEffect) -> Self {
+        Self {
+            effect,
+            lun: None,
+            initiator: None,
+            operation: None,
+            blocks: None,
+            portal: None,
+            session: None,
+            chance: Chance::ALWAYS,
+            after: 0,
+            times: None,
+            lasts: None,
+        }
+    }
+
     fn is_for_path(&self, initiator: &IscsiName, portal: Option<SocketAddr>) -> bool {
         let is_portal = |wanted: SocketAddr, portal: SocketAddr| {
             wanted.port() == portal.port()
@@ -206,17 +221,17 @@ impl Entry {
     }
 
     fn is_for(&self, command: &IncomingCommand<'_>, operation: FaultOperation) -> bool {
-        let Rule { effect, lun, operation: wanted, blocks, session, .. } = &self.rule;
+        let Fault { effect, lun, operation: wanted, blocks, session, .. } = &self.rule;
         let right_operation = match wanted {
             Some(FaultOperation::Opcode(code)) => command.cdb.first() == Some(code),
             Some(wanted) => *wanted == operation,
             None => true,
         };
         let has_effect = match effect {
-            Effect::Delay(_) => operation.is_on_medium(),
-            Effect::Corrupt => command.transfers_data(),
-            Effect::Isolate => false,
-            Effect::Answer(_) | Effect::Drop | Effect::LoseAnswer => true,
+            FaultEffect::Delay(_) => operation.is_on_medium(),
+            FaultEffect::Corrupt => command.transfers_data(),
+            FaultEffect::Isolate => false,
+            FaultEffect::Answer(_) | FaultEffect::Drop | FaultEffect::LoseAnswer => true,
         };
         right_operation
             && has_effect
@@ -359,7 +374,7 @@ impl Faults {
     /// Adds a rule and returns its number. Cancelling `stop` releases its delayed commands.
     pub(crate) fn add(
         &self,
-        rule: Rule,
+        rule: Fault,
         unit: Option<&Arc<Unit>>,
         stop: &CancellationToken,
     ) -> Result<u64, TooManyFaults> {
@@ -386,7 +401,7 @@ impl Faults {
     /// Removes the rules that isolate one initiator, or any. Returns the number removed.
     pub(crate) fn heal(&self, initiator: Option<&IscsiName>) -> usize {
         self.remove_if(|Entry { rule, .. }| {
-            rule.effect == Effect::Isolate
+            rule.effect == FaultEffect::Isolate
                 && initiator.is_none_or(|name| rule.initiator.as_ref() == Some(name))
         })
     }
@@ -406,11 +421,11 @@ impl Faults {
     }
 
     /// Every rule, in the order of their numbers.
-    pub(crate) fn all(&self) -> Vec<RuleStatus> {
+    pub(crate) fn all(&self) -> Vec<FaultStatus> {
         let now = Instant::now();
-        let status = |entry: &Entry| RuleStatus {
+        let status = |entry: &Entry| FaultStatus {
             number: entry.number,
-            rule: entry.rule.clone(),
+            fault: entry.rule.clone(),
             met: entry.met,
             over: entry.is_over(now),
         };
@@ -436,14 +451,14 @@ impl Faults {
         };
         entry.met = entry.met.saturating_add(1);
         let effect = match &entry.rule.effect {
-            Effect::Answer(completion) => return Some(Injected::Answered(completion.clone())),
-            Effect::Drop => return Some(Injected::Dropped),
-            Effect::Isolate => return None,
-            Effect::Delay(delay) => {
+            FaultEffect::Answer(completion) => return Some(Injected::Answered(completion.clone())),
+            FaultEffect::Drop => return Some(Injected::Dropped),
+            FaultEffect::Isolate => return None,
+            FaultEffect::Delay(delay) => {
                 Pending::Delay(InjectedDelay { delay: *delay, released: entry.released.clone() })
             }
-            Effect::LoseAnswer => Pending::LoseAnswer,
-            Effect::Corrupt => Pending::Corrupt(Corruption {
+            FaultEffect::LoseAnswer => Pending::LoseAnswer,
+            FaultEffect::Corrupt => Pending::Corrupt(Corruption {
                 blocks: entry.rule.blocks.clone().unwrap_or(0..=u64::MAX),
                 block_len: command.unit.logical_block(),
                 seed: entry.rule.chance.seed,
@@ -492,7 +507,7 @@ impl Faults {
         }
         let (state, now) = (self.state(), Instant::now());
         let entry = state.rules.iter().find(|entry| {
-            entry.rule.effect == Effect::Isolate
+            entry.rule.effect == FaultEffect::Isolate
                 && !entry.is_over(now)
                 && entry.rule.is_for_path(initiator, Some(portal))
         })?;
@@ -550,9 +565,8 @@ mod tests {
         assert!((2300..2700).contains(&hits(0.25)), "{}", hits(0.25));
     }
 
-    fn fault(lasts: Option<Duration>) -> Rule {
-        let effect = FaultEffect::Drop;
-        Fault { effect, lun: None, initiator: None, operation: None, after: 0, times: None, lasts }.current()
+    fn fault(lasts: Option<Duration>) -> Fault {
+        Fault { lasts, ..Fault::new(FaultEffect::Drop) }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use lunkeep_common::name::IscsiName;
 
 use super::error::StartError;
-use super::target::LunSetup;
+use super::target::LunConfig;
 use crate::backend::pool::Pool;
 use crate::device::reservation::Record;
 use crate::device::{LogicalUnit, Properties};
@@ -33,7 +33,7 @@ pub(super) struct Export {
 
 /// The distinct logical units of these targets, in configuration order.
 pub(super) fn exports<'a>(
-    targets: impl IntoIterator<Item = (&'a IscsiName, &'a [LunSetup])>,
+    targets: impl IntoIterator<Item = (&'a IscsiName, &'a [LunConfig])>,
 ) -> Result<Vec<Export>, StartError> {
     let mut found: Vec<Export> = Vec::new();
     let mut index: HashMap<*const UnitConfig, usize> = HashMap::new();
