@@ -1,7 +1,9 @@
 //! The NBD wire format: constants, headers and replies. All integers are big-endian (proto.md, "Protocol
-//! phases"). The initiator's server and the target's client share it; it is not part of the stable API.
+//! phases"). The initiator's server and all clients share it.
 
 #![allow(missing_docs, reason = "the constants have the names of proto.md")]
+
+pub mod client;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -303,6 +305,12 @@ const MESSAGE_LEN_MAX: usize = 1024;
 fn cut(text: &str, len: usize) -> &str {
     let end = (0..=len.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
     text.get(..end.unwrap_or(0)).unwrap_or_default()
+}
+
+/// Appends a string with a 32-bit length prefix.
+pub fn put_text(out: &mut impl BufMut, text: &str) {
+    out.put_u32(u32::try_from(text.len()).unwrap_or(u32::MAX));
+    out.put_slice(text.as_bytes());
 }
 
 /// A cursor that decodes fields from a byte slice.

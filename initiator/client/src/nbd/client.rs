@@ -8,14 +8,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf, split};
+use tokio::io::{
+    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf, join, split,
+};
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use super::connection::ConnectionError;
 use super::errno;
-use super::wire::{
-    Command, IHAVEOPT, NBDMAGIC, REPLY_LEN, Request, command, handshake, option, read_simple_reply,
-};
+use super::wire::client::{Export, Handshake, Step};
+use super::wire::{Command, REPLY_LEN, Request, command, read_simple_reply};
 use crate::block::{Answer, BlockDevice, Cause, Event, Geometry, Io, IoError, Outcome};
 use crate::iscsi::engine::close_and_drain;
 use crate::limits::{EVENTS_MAX, NBD_REQUESTS_MAX, NBD_TRANSFER_LEN_MAX};
@@ -54,22 +55,8 @@ impl Remote {
     where
         S: AsyncRead + AsyncWrite + Send + 'static,
     {
-        const NO_NBD: ConnectionError = ConnectionError::Protocol("the server does not speak NBD");
         let (mut reader, mut writer) = split(stream);
-        if reader.read_u64().await? != NBDMAGIC || reader.read_u64().await? != IHAVEOPT {
-            return Err(NO_NBD);
-        }
-        let flags = handshake::FIXED_NEWSTYLE | handshake::NO_ZEROES;
-        if reader.read_u16().await? & flags != flags {
-            return Err(NO_NBD);
-        }
-        writer.write_u32(flags.into()).await?;
-        writer.write_u64(IHAVEOPT).await?;
-        writer.write_u32(option::EXPORT_NAME).await?;
-        writer.write_u32(0).await?;
-        writer.flush().await?;
-        let size = reader.read_u64().await?;
-        reader.read_u16().await?;
+        let size = negotiate(join(&mut reader, &mut writer)).await?.size;
         if size < geometry.size {
             return Err(ConnectionError::Protocol("the server's device is smaller than expected"));
         }
@@ -83,6 +70,20 @@ impl Remote {
             close_and_drain(&mut submissions).await;
         });
         Ok(Self { queue, geometry: Geometry { size, ..geometry }, events: broadcast::channel(EVENTS_MAX).0 })
+    }
+}
+
+/// Selects the default export, with simple replies.
+pub(super) async fn negotiate(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<Export> {
+    let mut handshake = Handshake::new("", false);
+    loop {
+        let mut input = vec![0; handshake.wanted()];
+        stream.read_exact(&mut input).await?;
+        match handshake.receive(&input)? {
+            Step::Send(output) => stream.write_all(&output).await?,
+            Step::Done(export) => return Ok(export),
+        }
+        stream.flush().await?;
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::{BufMut, BytesMut};
 
 use super::export::Export;
-use super::wire::{Fields, OptionReply, handshake, info, option, option_reply};
+use super::wire::{Fields, OptionReply, handshake, info, option, option_reply, put_text};
 
 /// The only supported metadata context ("Metadata querying").
 const BASE_ALLOCATION: &str = "base:allocation";
@@ -219,11 +219,6 @@ impl<'a> Negotiation<'a> {
         out.put_u64(export.device.geometry().size);
         out.put_u16(export.flags(self.structured));
     }
-}
-
-fn put_text(out: &mut BytesMut, text: &str) {
-    out.put_u32(u32::try_from(text.len()).unwrap_or(u32::MAX));
-    out.put_slice(text.as_bytes());
 }
 
 /// Name and information types of NBD_OPT_INFO and NBD_OPT_GO.

@@ -15,8 +15,8 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, timeout};
 
 use super::link::Link;
-use super::session::Geometry;
 use super::{POLL_PAUSE, SETUP_LIMIT, program};
+use crate::nbd::wire::client::Export;
 use crate::nbd::zeroing;
 
 /// Bytes of nbdfuse's error output that are kept. nbdfuse prints a line for each failed request.
@@ -66,7 +66,7 @@ impl Drop for Nbdfuse {
     }
 }
 
-pub(super) async fn attach(link: &Link, server: &Path, geometry: Geometry) -> io::Result<(PathBuf, Nbdfuse)> {
+pub(super) async fn attach(link: &Link, server: &Path, export: Export) -> io::Result<(PathBuf, Nbdfuse)> {
     let point = link.mount_point();
     DirBuilder::new().mode(0o700).create(&point)?;
     let file = point.join(link.id());
@@ -83,8 +83,8 @@ pub(super) async fn attach(link: &Link, server: &Path, geometry: Geometry) -> io
     // Enable direct I/O. Otherwise the backing file would have its own page cache, which O_DIRECT on the loop
     // device does not bypass.
     let mut losetup = program("losetup");
-    losetup.args(["--find", "--show", "--direct-io=on", "--sector-size", &geometry.block_len.to_string()]);
-    if geometry.flags & crate::nbd::wire::transmission::READ_ONLY != 0 {
+    losetup.args(["--find", "--show", "--direct-io=on", "--sector-size", &export.min_block.to_string()]);
+    if export.flags & crate::nbd::wire::transmission::READ_ONLY != 0 {
         losetup.arg("--read-only");
     }
     let device = PathBuf::from(output(losetup.arg(&file))?);

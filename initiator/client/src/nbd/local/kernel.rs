@@ -47,7 +47,7 @@ pub(super) fn family() -> Option<Family> {
 pub(super) fn attach(
     family: &Family,
     id: &str,
-    Session { stream: mut server, geometry }: Session,
+    Session { stream: mut server, export }: Session,
 ) -> io::Result<(PathBuf, impl Future<Output = io::Error> + use<>)> {
     let (ours, kernels) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
@@ -55,10 +55,10 @@ pub(super) fn attach(
     let socket = attribute(SOCK_FD, &kernels.as_raw_fd().to_ne_bytes());
     // Set no timeout attribute, so that requests wait for as long as the server takes.
     let attributes = [
-        attribute(ATTR_SIZE_BYTES, &geometry.size.to_ne_bytes()),
-        attribute(ATTR_BLOCK_SIZE_BYTES, &u64::from(geometry.block_len).to_ne_bytes()),
+        attribute(ATTR_SIZE_BYTES, &export.size.to_ne_bytes()),
+        attribute(ATTR_BLOCK_SIZE_BYTES, &u64::from(export.min_block).to_ne_bytes()),
         // These flags make the kernel send flushes and FUA (`nbd_parse_flags`).
-        attribute(ATTR_SERVER_FLAGS, &u64::from(geometry.flags).to_ne_bytes()),
+        attribute(ATTR_SERVER_FLAGS, &u64::from(export.flags).to_ne_bytes()),
         nested(ATTR_SOCKETS, &nested(SOCK_ITEM, &socket)),
         string(ATTR_BACKEND_IDENTIFIER, id),
     ];

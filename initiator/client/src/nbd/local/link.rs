@@ -91,11 +91,13 @@ impl Link {
     }
 
     /// Binds the control socket, which also acts as a lock that keeps other processes from using the link.
-    pub(super) fn lock(&self) -> Result<Socket, String> {
+    pub(super) fn lock(&self) -> io::Result<Socket> {
         Socket::bind(&self.control()).map_err(|error| match error {
-            SocketError::InUse(_) => "another process provides this device".into(),
-            SocketError::Io { source, .. } => format!("cannot create the control socket: {source}"),
-            error => error.to_string(),
+            SocketError::InUse(_) => io::Error::other("another process provides this device"),
+            SocketError::Io { source, .. } => {
+                io::Error::other(format!("cannot create the control socket: {source}"))
+            }
+            error => io::Error::other(error),
         })
     }
 

@@ -57,7 +57,7 @@ pub async fn run(
     // the device that they serve. Needs CAP_SYS_RESOURCE and Linux 5.6.
     let _ = rustix::process::configure_io_flusher_behavior(true);
     let link = Link::create(path)?;
-    let mut control = link.lock().map_err(io::Error::other)?;
+    let mut control = link.lock()?;
     let listener = control.take_listener()?;
     release(&link)?;
     let result = tokio::select! {
@@ -71,7 +71,7 @@ pub async fn run(
 
 async fn provide(link: &Link, server: &Path, silence: Option<u64>, control: &UnixListener) -> io::Result<()> {
     let session = Session::open(server).await?;
-    let geometry = session.geometry;
+    let export = session.export;
     let device = async {
         if let Some(family) = kernel::family() {
             let (device, relay) = kernel::attach(&family, link.id(), Session::open(server).await?)?;
@@ -81,7 +81,7 @@ async fn provide(link: &Link, server: &Path, silence: Option<u64>, control: &Uni
                 result = answer(control, server) => result,
             };
         }
-        let (device, mut nbdfuse) = fuse::attach(link, server, geometry).await?;
+        let (device, mut nbdfuse) = fuse::attach(link, server, export).await?;
         link.publish(&device)?;
         tokio::select! {
             error = nbdfuse.exited() => Err(error),
@@ -211,7 +211,7 @@ async fn lock_after_exit(link: &Link) -> io::Result<Socket> {
     loop {
         match link.lock() {
             Err(_) if Instant::now() < until => sleep(POLL_PAUSE).await,
-            locked => return locked.map_err(io::Error::other),
+            locked => return locked,
         }
     }
 }

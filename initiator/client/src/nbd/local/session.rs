@@ -10,68 +10,27 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::SETUP_LIMIT;
-use crate::limits::NBD_OPTION_LEN_MAX;
-use crate::nbd::wire::{
-    Command, IHAVEOPT, NBDMAGIC, OptionReply, REPLY_LEN, Request, handshake, info, option,
-};
+use crate::nbd::client::negotiate;
+use crate::nbd::wire::client::Export;
+use crate::nbd::wire::{Command, REPLY_LEN, Request};
 
 const SECOND: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Geometry {
-    pub(super) size: u64,
-    pub(super) block_len: u32,
-    /// Transmission flags.
-    pub(super) flags: u16,
-}
 
 /// A connection to the default export, in the transmission phase with simple replies.
 pub(super) struct Session {
     pub(super) stream: UnixStream,
-    pub(super) geometry: Geometry,
+    pub(super) export: Export,
 }
 
 impl Session {
     pub(super) async fn open(server: &Path) -> io::Result<Self> {
-        let opened = timeout(SETUP_LIMIT, Self::negotiate(server)).await.map_err(io::Error::from).flatten();
+        let open = async {
+            let mut stream = UnixStream::connect(server).await?;
+            let export = negotiate(&mut stream).await?;
+            Ok(Self { stream, export })
+        };
+        let opened = timeout(SETUP_LIMIT, open).await.map_err(io::Error::from).flatten();
         opened.map_err(|error| io::Error::other(format!("cannot connect to {}: {error}", server.display())))
-    }
-
-    async fn negotiate(server: &Path) -> io::Result<Self> {
-        let refused = || io::Error::other("the NBD handshake failed");
-        let mut stream = UnixStream::connect(server).await?;
-        if stream.read_u64().await? != NBDMAGIC || stream.read_u64().await? != IHAVEOPT {
-            return Err(refused());
-        }
-        stream.read_u16().await?;
-        stream.write_u32(handshake::FIXED_NEWSTYLE.into()).await?;
-        stream.write_u64(IHAVEOPT).await?;
-        // The option's 8 bytes: an empty name, and one information request.
-        for word in [option::GO, 8, 0, 1 << 16 | u32::from(info::BLOCK_SIZE)] {
-            stream.write_u32(word).await?;
-        }
-        let mut geometry = Geometry::default();
-        loop {
-            // Skip the reply's magic number and option code.
-            stream.read_exact(&mut [0; 12]).await?;
-            let (reply, len) = (stream.read_u32().await?, stream.read_u32().await?);
-            if reply == OptionReply::Ack as u32 {
-                return Ok(Self { stream, geometry });
-            }
-            if reply != OptionReply::Info as u32 || len > NBD_OPTION_LEN_MAX {
-                return Err(refused());
-            }
-            let mut data = vec![0; len as usize];
-            stream.read_exact(&mut data).await?;
-            let mut data = data.as_slice();
-            match data.read_u16().await? {
-                info::EXPORT => {
-                    (geometry.size, geometry.flags) = (data.read_u64().await?, data.read_u16().await?)
-                }
-                info::BLOCK_SIZE => geometry.block_len = data.read_u32().await?,
-                _ => {}
-            }
-        }
     }
 
     /// Returns when the server has closed the connection, or has not responded for `silence` seconds.
