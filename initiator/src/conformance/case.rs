@@ -82,3 +82,8 @@ pub enum Stop {
     /// The target reports that it lacks the feature.
     NotSupported(String),
 }
+
+/// Fails the case with `reason` unless `ok`.
+pub(super) fn check(ok: bool, reason: impl FnOnce() -> String) -> Result<(), Stop> {
+    if ok { Ok(()) } else { Err(Stop::Failed(reason())) }
+}

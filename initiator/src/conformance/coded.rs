@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, SenseKey};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::case::{Body, Case, Need, Stop};
+use super::case::{Body, Case, Need, Stop, check};
 use super::lab::Lab;
-use super::port::{Answer, Command, Port, send};
-use super::wire::{self, ListFlags};
-use super::words;
+use super::port::{Answer, Command, Port, out, send};
+use super::{wire, words};
 use crate::iscsi::commands::Transfer;
 
 /// A case implemented in Rust.
@@ -170,43 +169,17 @@ pub(super) async fn run(lab: &mut Lab, coded: Coded) -> Result<(), Stop> {
     }
 }
 
-fn check(ok: bool, reason: impl FnOnce() -> String) -> Result<(), Stop> {
-    if ok { Ok(()) } else { Err(Stop::Failed(reason())) }
-}
-
-fn out(action: u8, kind: u8, key: u64, action_key: u64) -> Command {
-    let list = wire::basic_list(key, action_key, ListFlags::default(), None);
-    Command::new(wire::reserve_out(action, kind, list.len()), Transfer::Out(list.into()))
-}
-
-async fn good(port: &mut Port, what: &str, command: Command) -> Result<Bytes, Stop> {
-    match port.send(&command).await {
-        Answer::Good(data) => Ok(data),
-        other if other.is_unsupported() => Err(Stop::NotSupported(format!("{what}: {other}"))),
-        other => Err(Stop::Failed(format!("{what}: {}", other.instead_of(&"GOOD")))),
-    }
-}
-
-async fn open(lab: &Lab, node: &str, isid: u16) -> Result<Port, Stop> {
-    let mut port = lab.port(node, isid, false)?;
-    port.open().await.map_err(|error| Stop::Failed(format!("the login failed: {error}")))?;
-    Ok(port)
-}
-
 async fn registered(lab: &Lab, node: &str, isid: u16, key: u64) -> Result<Port, Stop> {
-    let mut port = open(lab, node, isid).await?;
-    good(&mut port, "REGISTER", out(wire::REGISTER, 0, 0, key)).await?;
+    let mut port = lab.open_port(node, isid).await?;
+    port.good("REGISTER", out(wire::REGISTER, 0, 0, key)).await?;
     Ok(port)
 }
 
 async fn unknown(lab: &mut Lab, opcode: u8, actions: std::ops::RangeInclusive<u8>) -> Result<(), Stop> {
     let mut port = registered(lab, "a", 1, KEY_A).await?;
     for action in actions {
-        let command = if opcode == 0x5e {
-            Command::new(wire::reserve_in(action, 256), Transfer::In(256))
-        } else {
-            out(action, 1, KEY_A, 0)
-        };
+        let command =
+            if opcode == 0x5e { Command::reserve_in(action, 256) } else { out(action, 1, KEY_A, 0) };
         let answer = port.send(&command).await;
         let expected = Answer::Check(SenseKey::IllegalRequest, Asc { code: 0x24, qualifier: 0 });
         check(answer == expected, || {
@@ -220,12 +193,11 @@ async fn unknown(lab: &mut Lab, opcode: u8, actions: std::ops::RangeInclusive<u8
 async fn truncated(lab: &mut Lab, action: u8) -> Result<(), Stop> {
     let mut a = registered(lab, "a", 1, KEY_A).await?;
     let mut b = registered(lab, "b", 2, KEY_B).await?;
-    good(&mut a, "RESERVE", out(wire::RESERVE, 1, KEY_A, 0)).await?;
+    a.good("RESERVE", out(wire::RESERVE, 1, KEY_A, 0)).await?;
     let all = lab.read(action).await?;
     wire::body(&all).map_err(Stop::Failed)?;
     for allocation in [0, 4, 7, 8, 12, 15, 16, 20, 23, 24, 40, 64, 96] {
-        let command = Command::new(wire::reserve_in(action, allocation), Transfer::In(allocation.into()));
-        let data = good(&mut b, "PERSISTENT RESERVE IN", command).await?;
+        let data = b.good("PERSISTENT RESERVE IN", Command::reserve_in(action, allocation)).await?;
         let expected = all.slice(..all.len().min(allocation.into()));
         check(data == expected, || {
             format!(
@@ -243,7 +215,7 @@ async fn reservation(lab: &mut Lab) -> Result<(), Stop> {
     check(lab.reservation().await?.is_none(), || {
         "READ RESERVATION shows a reservation before any RESERVE".into()
     })?;
-    good(&mut a, "RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
+    a.good("RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
     let found = lab.reservation().await?;
     check(found == Some((KEY_A, 5)), || {
         let (found, expected) = (words::reservation(found), words::reservation(Some((KEY_A, 5))));
@@ -260,7 +232,7 @@ async fn full_status(lab: &mut Lab) -> Result<(), Stop> {
     })?;
     let mut a = registered(lab, "a", 1, KEY_A).await?;
     let mut b = registered(lab, "b", 2, KEY_B).await?;
-    good(&mut a, "RESERVE", out(wire::RESERVE, 6, KEY_A, 0)).await?;
+    a.good("RESERVE", out(wire::RESERVE, 6, KEY_A, 0)).await?;
     let found = lab.full_status().await?;
     let [first, second] = found.as_slice() else {
         return Err(Stop::Failed(format!(
@@ -301,7 +273,7 @@ async fn type_mask(lab: &mut Lab) -> Result<(), Stop> {
             format!("REPORT CAPABILITIES {lists} {}, but RESERVE is answered {answer}", words::kind(kind))
         })?;
         if reserved {
-            good(&mut a, "RELEASE", out(wire::RELEASE, kind, KEY_A, 0)).await?;
+            a.good("RELEASE", out(wire::RELEASE, kind, KEY_A, 0)).await?;
         }
     }
     drop(a.log_out().await);
@@ -319,11 +291,11 @@ async fn many(lab: &mut Lab) -> Result<(), Stop> {
         format!("{COUNT} initiators registered, but READ KEYS shows {} keys", keys.len())
     })?;
     let Some(first) = ports.first_mut() else { return Ok(()) };
-    good(first, "RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
+    first.good("RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
     // Half of the ports, including the sender, have `KEY_A`, and the rest have `KEY_A + 1`. Preempting both
     // keys must leave only the sender registered.
-    good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A)).await?;
-    good(first, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A + 1)).await?;
+    first.good("PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A)).await?;
+    first.good("PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_A + 1)).await?;
     let (_, keys) = lab.keys().await?;
     check(keys == [KEY_A], || {
         format!(
@@ -356,14 +328,12 @@ fn read_back(lab: &Lab) -> Command {
 }
 
 /// Starts writers that keep writing until they get a status other than GOOD.
-fn start_writers(lab: &Lab, port: &Port) -> Result<Vec<tokio::task::JoinHandle<()>>, Stop> {
+fn start_writers(lab: &Lab, port: &Port) -> Result<JoinSet<()>, Stop> {
     let Some(session) = port.session() else { return Err(Stop::Failed("there is no session".into())) };
     let command = blocks(lab, 0xbb);
     let writer = || {
         let (session, portal, command) = (session.clone(), lab.settings.portal.clone(), command.clone());
-        tokio::spawn(
-            async move { while matches!(send(&session, &portal, &command).await, Answer::Good(_)) {} },
-        )
+        async move { while matches!(send(&session, &portal, &command).await, Answer::Good(_)) {} }
     };
     Ok((0..FENCE_WRITERS).map(|_| writer()).collect())
 }
@@ -374,14 +344,12 @@ async fn fence(lab: &mut Lab, kind: u8, victim_holds: bool) -> Result<(), Stop> 
         let mut a = registered(lab, "a", 1, KEY_A).await?;
         let mut b = registered(lab, "b", 2, KEY_B).await?;
         let (holder, key) = if victim_holds { (&mut b, KEY_B) } else { (&mut a, KEY_A) };
-        good(holder, "RESERVE", out(wire::RESERVE, kind, key, 0)).await?;
+        holder.good("RESERVE", out(wire::RESERVE, kind, key, 0)).await?;
         let writers = start_writers(lab, &b)?;
         sleep(Duration::from_millis(15 + 10 * u64::from(round))).await;
         let result = fenced(lab, &mut a, kind, round).await;
         b.disconnect();
-        for writer in writers {
-            writer.abort();
-        }
+        drop(writers);
         drop(a.log_out().await);
         result?;
     }
@@ -389,10 +357,10 @@ async fn fence(lab: &mut Lab, kind: u8, victim_holds: bool) -> Result<(), Stop> 
 }
 
 async fn fenced(lab: &Lab, a: &mut Port, kind: u8, round: u8) -> Result<(), Stop> {
-    good(a, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, kind, KEY_A, KEY_B)).await?;
-    good(a, "WRITE(10)", blocks(lab, 0xa0 + round)).await?;
+    a.good("PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, kind, KEY_A, KEY_B)).await?;
+    a.good("WRITE(10)", blocks(lab, 0xa0 + round)).await?;
     for look in 0..6 {
-        let data = good(a, "READ(10)", read_back(lab)).await?;
+        let data = a.good("READ(10)", read_back(lab)).await?;
         let stale = data.iter().position(|byte| *byte != 0xa0 + round);
         check(stale.is_none(), || {
             format!(
@@ -409,17 +377,14 @@ async fn fence_under_load(lab: &mut Lab) -> Result<(), Stop> {
     let mut a = registered(lab, "a", 1, KEY_A).await?;
     let mut b = registered(lab, "b", 2, KEY_B).await?;
     let mut c = registered(lab, "c", 3, KEY_B ^ 0x77).await?;
-    good(&mut a, "RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
+    a.good("RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
     let writers = start_writers(lab, &b)?;
     sleep(Duration::from_millis(50)).await;
     let begin = Instant::now();
-    let answered =
-        good(&mut a, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_B ^ 0x77)).await;
+    let answered = a.good("PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_B ^ 0x77)).await;
     let elapsed = begin.elapsed();
     b.disconnect();
-    for writer in writers {
-        writer.abort();
-    }
+    drop(writers);
     drop(a.log_out().await);
     drop(c.log_out().await);
     answered?;
@@ -443,7 +408,7 @@ async fn aborts_reported(lab: &mut Lab) -> Result<(), Stop> {
         lab.clear().await?;
         let mut a = registered(lab, "a", 1, KEY_A).await?;
         let mut b = registered(lab, "b", 2, KEY_B).await?;
-        good(&mut a, "RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
+        a.good("RESERVE", out(wire::RESERVE, 5, KEY_A, 0)).await?;
         let Some(session) = b.session() else { return Err(Stop::Failed("there is no session".into())) };
         let command = blocks(lab, 0xbb);
         let write = || {
@@ -452,7 +417,7 @@ async fn aborts_reported(lab: &mut Lab) -> Result<(), Stop> {
         };
         let writes: Vec<_> = (0..ABORTED_WRITES).map(|_| write()).collect();
         sleep(Duration::from_millis(10)).await;
-        let fenced = good(&mut a, "PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_B)).await;
+        let fenced = a.good("PREEMPT AND ABORT", out(wire::PREEMPT_AND_ABORT, 5, KEY_A, KEY_B)).await;
         b.drain_attentions().await;
         let end = Instant::now() + SILENCE;
         let (mut silent, mut attentions) = (0, std::mem::take(&mut b.attentions));

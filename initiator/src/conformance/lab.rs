@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use lunkeep_common::login::ValidOffer;
 use lunkeep_common::login::initiator_side::InitiatorAuthentication;
-use lunkeep_common::name::{IscsiName, Isid};
+use lunkeep_common::name::{IscsiName, Isid, NameError};
 use lunkeep_common::pdu::task_management::TaskManagementFunction;
 use lunkeep_common::scsi::Lun;
 use lunkeep_common::scsi::capacity::Capacity;
@@ -16,7 +16,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::case::{Body, Case, Need, Stop, Verdict};
-use super::port::{Answer, Command, Port};
+use super::port::{Answer, Command, Port, SetupError, out};
 use super::report::{CaseReport, OUTAGE};
 use super::wire::{self, Capabilities};
 use super::{coded, matrix, script};
@@ -94,49 +94,29 @@ pub(super) struct Lab {
 }
 
 impl Lab {
-    pub(super) async fn open(settings: Settings) -> Result<Self, String> {
+    pub(super) async fn open(settings: Settings) -> Result<Self, SetupError> {
         let identity = identity(&settings, "janitor", u16::MAX, 0)?;
-        let control = Port::new(identity, settings.portal.clone(), settings.clone());
-        let facts = Facts { device: String::new(), block_length: 512, capabilities: None };
-        let mut lab = Self { settings, facts, control, case: 0, previous: None, down: None };
-        lab.control.open().await?;
-        lab.facts.device = lab.device().await?;
-        lab.facts.block_length = lab.block_length().await?;
-        let command = Command::new(wire::reserve_in(wire::REPORT_CAPABILITIES, 8), Transfer::In(8));
-        lab.facts.capabilities = match lab.control.send(&command).await {
+        let mut control = Port::new(identity, settings.portal.clone(), settings.clone());
+        control.open().await?;
+        let inquiry = Command::new(wire::pad([0x12, 0, 0, 0, 96, 0]), Transfer::In(96));
+        let inquiry = query(&mut control, "INQUIRY", inquiry, StandardInquiry::decode).await?;
+        let device = format!("{} {} {}", inquiry.vendor, inquiry.product, inquiry.revision);
+        let capacity = Command::new(wire::pad([0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0]), Transfer::In(8));
+        let decode = |data: &[u8]| {
+            Some(Capacity::decode_10(data)?.block_len).filter(|len| (512..=65536).contains(len))
+        };
+        let block_length = query(&mut control, "READ CAPACITY(10)", capacity, decode).await?;
+        let capabilities = match control.send(&Command::reserve_in(wire::REPORT_CAPABILITIES, 8)).await {
             Answer::Good(data) => wire::capabilities(&data).ok(),
             _ => None,
         };
-        Ok(lab)
+        let facts = Facts { device, block_length, capabilities };
+        Ok(Self { settings, facts, control, case: 0, previous: None, down: None })
     }
 
-    pub(super) async fn close(&mut self) {
+    pub(super) async fn close(mut self) -> Facts {
         drop(self.control.log_out().await);
-    }
-
-    pub(super) fn into_facts(self) -> Facts {
         self.facts
-    }
-
-    async fn device(&mut self) -> Result<String, String> {
-        let command = Command::new(wire::pad([0x12, 0, 0, 0, 96, 0]), Transfer::In(96));
-        match self.control.send(&command).await {
-            Answer::Good(data) => StandardInquiry::decode(&data)
-                .map(|it| format!("{} {} {}", it.vendor, it.product, it.revision))
-                .ok_or_else(|| "the data of INQUIRY cannot be read".into()),
-            other => Err(format!("INQUIRY: {other}")),
-        }
-    }
-
-    async fn block_length(&mut self) -> Result<u32, String> {
-        let command = Command::new(wire::pad([0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0]), Transfer::In(8));
-        match self.control.send(&command).await {
-            Answer::Good(data) => Capacity::decode_10(&data)
-                .map(|capacity| capacity.block_len)
-                .filter(|len| (512..=65536).contains(len))
-                .ok_or_else(|| "the data of READ CAPACITY(10) cannot be read".into()),
-            other => Err(format!("READ CAPACITY(10): {other}")),
-        }
     }
 
     /// Runs one case, clearing all reservations before and after it.
@@ -226,9 +206,17 @@ impl Lab {
     /// Creates an initiator port for the current test case. `node` is the suffix of its initiator name, and
     /// `isid` selects one of the ISIDs set aside for the case.
     pub(super) fn port(&self, node: &str, isid: u16, second: bool) -> Result<Port, Stop> {
-        let identity = identity(&self.settings, node, self.case, isid).map_err(Stop::Failed)?;
+        let identity = identity(&self.settings, node, self.case, isid)
+            .map_err(|error| Stop::Failed(error.to_string()))?;
         let portal = if second { self.settings.second.clone() } else { None };
         Ok(Port::new(identity, portal.unwrap_or_else(|| self.settings.portal.clone()), self.settings.clone()))
+    }
+
+    /// Like [`Self::port`], but also logs in through the first portal.
+    pub(super) async fn open_port(&self, node: &str, isid: u16) -> Result<Port, Stop> {
+        let mut port = self.port(node, isid, false)?;
+        port.open().await.map_err(|error| Stop::Failed(format!("the login failed: {error}")))?;
+        Ok(port)
     }
 
     /// Sends a command from the control port, logging in again if its session was lost.
@@ -244,14 +232,7 @@ impl Lab {
 
     /// Sends PERSISTENT RESERVE IN from the control port, with a large allocation length.
     pub(super) async fn read(&mut self, action: u8) -> Result<Bytes, Stop> {
-        const ALLOCATION_LEN: u16 = 32768;
-        match self
-            .send(&Command::new(
-                wire::reserve_in(action, ALLOCATION_LEN),
-                Transfer::In(ALLOCATION_LEN.into()),
-            ))
-            .await
-        {
+        match self.send(&Command::reserve_in(action, 32768)).await {
             Answer::Good(data) => Ok(data),
             other if other.is_unsupported() => {
                 Err(Stop::NotSupported(format!("PERSISTENT RESERVE IN {action:02x}h: {other}")))
@@ -282,8 +263,7 @@ impl Lab {
 
     /// Removes all reservations and registrations.
     pub(super) async fn clear(&mut self) -> Result<(), Stop> {
-        let read = Command::new(wire::reserve_in(wire::READ_KEYS, 32768), Transfer::In(32768));
-        if self.send(&read).await == Answer::Conflict {
+        if self.send(&Command::reserve_in(wire::READ_KEYS, 32768)).await == Answer::Conflict {
             // Reset the LUN to release an SPC-2 reservation, which blocks all PERSISTENT RESERVE commands.
             drop(self.control.manage(TaskManagementFunction::LogicalUnitReset).await);
         }
@@ -293,15 +273,11 @@ impl Lab {
         if keys.is_empty() {
             return Ok(());
         }
-        let out = |action, key, action_key| {
-            let list = wire::basic_list(key, action_key, wire::ListFlags::default(), None);
-            Command::new(wire::reserve_out(action, 0, list.len()), Transfer::Out(list.into()))
-        };
-        let registered = match self.send(&out(wire::REGISTER_AND_IGNORE, 0, CONTROL_KEY)).await {
+        let registered = match self.send(&out(wire::REGISTER_AND_IGNORE, 0, 0, CONTROL_KEY)).await {
             Answer::Good(_) => Answer::Good(Bytes::new()),
-            _ => self.send(&out(wire::REGISTER, 0, CONTROL_KEY)).await,
+            _ => self.send(&out(wire::REGISTER, 0, 0, CONTROL_KEY)).await,
         };
-        let cleared = self.send(&out(wire::CLEAR, CONTROL_KEY, 0)).await;
+        let cleared = self.send(&out(wire::CLEAR, 0, CONTROL_KEY, 0)).await;
         match self.keys().await? {
             (_, keys) if keys.is_empty() => Ok(()),
             _ => Err(Stop::Failed(format!(
@@ -350,6 +326,18 @@ impl Lab {
     }
 }
 
+async fn query<T>(
+    port: &mut Port,
+    name: &'static str,
+    command: Command,
+    decode: fn(&[u8]) -> Option<T>,
+) -> Result<T, SetupError> {
+    match port.send(&command).await {
+        Answer::Good(data) => decode(&data).ok_or(SetupError::Unreadable(name)),
+        other => Err(SetupError::Refused(name, other)),
+    }
+}
+
 async fn within(
     limit: Duration,
     what: &str,
@@ -361,7 +349,7 @@ async fn within(
 
 /// Builds a port's name and ISID. The ISID has type 10b (RFC 7143 §11.12.5): random bits, and a qualifier
 /// that makes it unique in the run.
-fn identity(settings: &Settings, node: &str, case: u16, isid: u16) -> Result<Identity, String> {
+fn identity(settings: &Settings, node: &str, case: u16, isid: u16) -> Result<Identity, NameError> {
     let [a, b, c] = settings.seed;
     let c = c.wrapping_add(u8::try_from(case / CASES_PER_SEED).unwrap_or(u8::MAX));
     let [high, low] = (case % CASES_PER_SEED * PORTS_MAX + isid % PORTS_MAX).to_be_bytes();
@@ -369,8 +357,7 @@ fn identity(settings: &Settings, node: &str, case: u16, isid: u16) -> Result<Ide
         settings.name.clone()
     } else {
         let separator = if settings.name.as_str().contains(':') { '-' } else { ':' };
-        IscsiName::foreign(&format!("{}{separator}{node}", settings.name.as_given()))
-            .map_err(|error| format!("{error}"))?
+        IscsiName::foreign(&format!("{}{separator}{node}", settings.name.as_given()))?
     };
     Ok(Identity { name, isid: Isid([0x80, a, b, c, high, low]) })
 }

@@ -61,13 +61,12 @@ pub async fn run(
     cases: &[Case],
     mut progress: impl FnMut(&CaseReport),
 ) -> Result<Report, String> {
-    let mut lab = Lab::open(settings).await?;
+    let mut lab = Lab::open(settings).await.map_err(|error| error.to_string())?;
     let mut reports = Vec::with_capacity(cases.len());
     for (number, case) in cases.iter().enumerate() {
         let report = lab.run_case(number, case).await;
         progress(&report);
         reports.push(report);
     }
-    lab.close().await;
-    Ok(Report::new(lab.into_facts(), reports))
+    Ok(Report::new(lab.close().await, reports))
 }

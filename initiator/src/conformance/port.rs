@@ -6,13 +6,16 @@
 use std::fmt;
 
 use bytes::Bytes;
+use lunkeep_common::login::OfferError;
+use lunkeep_common::name::NameError;
 use lunkeep_common::pdu::task_management::{TaskManagementFunction, TaskManagementResult};
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::case::Stop;
 use super::lab::{Portal, Settings};
-use super::words;
+use super::{wire, words};
 use crate::iscsi::commands::{Completion, Request, Transfer};
 use crate::iscsi::engine::{Config, Error, Identity, Initiator, LostCause, Session};
 
@@ -90,9 +93,45 @@ impl Command {
         Self { cdb, transfer }
     }
 
+    /// PERSISTENT RESERVE IN.
+    pub(super) fn reserve_in(action: u8, allocation: u16) -> Self {
+        Self::new(wire::reserve_in(action, allocation), Transfer::In(allocation.into()))
+    }
+
+    /// PERSISTENT RESERVE OUT with a parameter list.
+    pub(super) fn reserve_out(action: u8, scope_type: u8, list: Vec<u8>) -> Self {
+        Self::new(wire::reserve_out(action, scope_type, list.len()), Transfer::Out(list.into()))
+    }
+
     pub(super) const fn test_unit_ready() -> Self {
         Self::new([0; 16], Transfer::None)
     }
+}
+
+/// PERSISTENT RESERVE OUT with a parameter list that has only the two keys.
+pub(super) fn out(action: u8, kind: u8, key: u64, action_key: u64) -> Command {
+    Command::reserve_out(action, kind, wire::basic_list(key, action_key, wire::ListFlags::default(), None))
+}
+
+/// Why a port has no session, or the target's properties are unknown.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SetupError {
+    #[error("this machine cannot start a thread: {0}")]
+    Thread(#[from] std::io::Error),
+    #[error(transparent)]
+    Name(#[from] NameError),
+    #[error(transparent)]
+    Offer(#[from] OfferError),
+    #[error(transparent)]
+    Session(#[from] Error),
+    #[error("the login did not end: {0}")]
+    Login(#[from] tokio::task::JoinError),
+    #[error("the logout was not answered in time")]
+    Logout,
+    #[error("{0}: {1}")]
+    Refused(&'static str, Answer),
+    #[error("the data of {0} cannot be read")]
+    Unreadable(&'static str),
 }
 
 /// An initiator port.
@@ -110,8 +149,8 @@ impl Port {
         Self { identity, portal, settings, live: None, attentions: Vec::new() }
     }
 
-    pub(super) const fn identity(&self) -> &Identity {
-        &self.identity
+    pub(super) fn transport_id(&self) -> Vec<u8> {
+        wire::transport_id(self.identity.name.as_str(), self.identity.isid.0)
     }
 
     /// The name and ISID in the format of READ FULL STATUS.
@@ -127,26 +166,21 @@ impl Port {
     }
 
     /// Logs in. If a session exists, this reinstates it (RFC 7143 §6.3.5).
-    pub(super) async fn log_in(&mut self) -> Result<(), String> {
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.map_err(|error| format!("this machine cannot start a thread: {error}"))?;
-        let mut config = Config::new(self.identity.clone()).map_err(|error| error.to_string())?;
+    pub(super) async fn log_in(&mut self) -> Result<(), SetupError> {
+        let mut config = Config::new(self.identity.clone())?;
         config.authentication = self.settings.authentication.clone();
         config.offer = self.settings.offer.clone();
         config.login_limit = self.settings.command_limit;
         config.timing.command = self.settings.command_limit;
         config.timing.answer = self.settings.command_limit;
         let (address, target) = (self.portal.address.clone(), self.portal.target.clone());
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let login = runtime.spawn(async move { Initiator::new(config).login(&address, &target).await });
         let session = match login.await {
             Ok(Ok(session)) => session,
-            Ok(Err(error)) => {
+            failed => {
                 runtime.shutdown_background();
-                return Err(error.to_string());
-            }
-            Err(error) => {
-                runtime.shutdown_background();
-                return Err(format!("the login did not end: {error}"));
+                return Ok(failed?.map(drop)?);
             }
         };
         // Drop the old session only now, so that the target sees a reinstatement and not a lost connection.
@@ -156,22 +190,18 @@ impl Port {
     }
 
     /// Logs in and discards the new nexus's unit attentions.
-    pub(super) async fn open(&mut self) -> Result<(), String> {
+    pub(super) async fn open(&mut self) -> Result<(), SetupError> {
         self.log_in().await?;
         self.drain_attentions().await;
         self.attentions.clear();
         Ok(())
     }
 
-    pub(super) async fn log_out(&mut self) -> Result<(), String> {
+    pub(super) async fn log_out(&mut self) -> Result<(), SetupError> {
         let Some((session, runtime)) = self.live.take() else { return Ok(()) };
         let result = timeout(self.settings.command_limit, session.logout()).await;
         runtime.shutdown_background();
-        match result {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("the logout was not answered in time".into()),
-        }
+        Ok(result.map_err(|_| SetupError::Logout)??)
     }
 
     /// Drops the connection without a logout.
@@ -202,6 +232,15 @@ impl Port {
                 }
                 other => return other,
             }
+        }
+    }
+
+    /// Sends a command that must succeed. `what` names it in the reason.
+    pub(super) async fn good(&mut self, what: &str, command: Command) -> Result<Bytes, Stop> {
+        match self.send(&command).await {
+            Answer::Good(data) => Ok(data),
+            other if other.is_unsupported() => Err(Stop::NotSupported(format!("{what}: {other}"))),
+            other => Err(Stop::Failed(format!("{what}: {}", other.instead_of(&"GOOD")))),
         }
     }
 

@@ -11,7 +11,7 @@ use lunkeep_common::scsi::opcode_table::{Lookup, lookup};
 
 use super::case::{Body, Case, Need, Stop};
 use super::lab::Lab;
-use super::port::{Answer, Command, Port};
+use super::port::{Answer, Command, Port, out};
 use super::wire::{self, ListFlags};
 use crate::iscsi::commands::Transfer;
 use table::{Data, ROWS, Row, Rule};
@@ -139,27 +139,17 @@ pub(super) async fn run(lab: &mut Lab, cell: Cell) -> Result<(), Stop> {
     let block_length = lab.facts.block_length;
     let command = cell.row.command(block_length, cell);
     let expected = cell.expected(lab.facts.capabilities.as_ref().map(|caps| caps.allow_commands));
-    let mut holder = lab.port("a", 1, false)?;
-    let mut other = lab.port("b", 2, false)?;
-    open(&mut holder).await?;
-    let sender = if cell.role == Role::Holder {
-        None
-    } else {
-        open(&mut other).await?;
-        Some(&mut other)
-    };
-    let result = check_cell((cell, expected), &command, &mut holder, sender).await;
+    let mut holder = lab.open_port("a", 1).await?;
+    let mut other = if cell.role == Role::Holder { None } else { Some(lab.open_port("b", 2).await?) };
+    let result = check_cell((cell, expected), &command, &mut holder, other.as_mut()).await;
     if cell.row.stops {
         // Restart the unit in case the command stopped it. The reservation holder is always allowed to do so.
         drop(holder.send(&start()).await);
     }
-    drop(holder.log_out().await);
-    drop(other.log_out().await);
+    for mut port in [holder].into_iter().chain(other) {
+        drop(port.log_out().await);
+    }
     result
-}
-
-async fn open(port: &mut Port) -> Result<(), Stop> {
-    port.open().await.map_err(|error| Stop::Failed(format!("the login failed: {error}")))
 }
 
 async fn check_cell(
@@ -169,10 +159,7 @@ async fn check_cell(
     mut other: Option<&mut Port>,
 ) -> Result<(), Stop> {
     let before = if cell.row.probe {
-        let sender = match &mut other {
-            Some(other) => other,
-            None => &mut *holder,
-        };
+        let sender = other.as_deref_mut().unwrap_or(holder);
         let answer = sender.send(command).await;
         if cell.row.stops {
             drop(sender.send(&start()).await);
@@ -184,18 +171,14 @@ async fn check_cell(
     } else {
         Answer::Good(Bytes::new())
     };
-    require_good("REGISTER", holder.send(&register(HOLDER_KEY)).await)?;
+    holder.good("REGISTER", register(HOLDER_KEY)).await?;
     if cell.role == Role::Registrant
         && let Some(other) = &mut other
     {
-        require_good("REGISTER", other.send(&register(REGISTRANT_KEY)).await)?;
+        other.good("REGISTER", register(REGISTRANT_KEY)).await?;
     }
-    require_good("RESERVE", holder.send(&out(wire::RESERVE, cell.kind, HOLDER_KEY, 0)).await)?;
-    let sender = match other {
-        Some(other) => other,
-        None => &mut *holder,
-    };
-    let answer = sender.send(command).await;
+    holder.good("RESERVE", out(wire::RESERVE, cell.kind, HOLDER_KEY, 0)).await?;
+    let answer = other.unwrap_or(holder).send(command).await;
     match (expected, &answer) {
         (Expected::Conflicts | Expected::Either, Answer::Conflict) => Ok(()),
         (Expected::Passes | Expected::Either, _) if same(&before, &answer) => Ok(()),
@@ -217,19 +200,6 @@ fn same(before: &Answer, after: &Answer) -> bool {
         (Answer::Status(before), Answer::Status(after)) => before == after,
         _ => false,
     }
-}
-
-fn require_good(what: &str, answer: Answer) -> Result<(), Stop> {
-    match answer {
-        Answer::Good(_) => Ok(()),
-        other if other.is_unsupported() => Err(Stop::NotSupported(format!("{what}: {other}"))),
-        other => Err(Stop::Failed(format!("{what}: {}", other.instead_of(&"GOOD")))),
-    }
-}
-
-fn out(action: u8, kind: u8, key: u64, action_key: u64) -> Command {
-    let list = wire::basic_list(key, action_key, ListFlags::default(), None);
-    Command::new(wire::reserve_out(action, kind, list.len()), Transfer::Out(list.into()))
 }
 
 fn register(key: u64) -> Command {

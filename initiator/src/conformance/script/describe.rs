@@ -5,8 +5,8 @@ use std::fmt;
 use lunkeep_common::scsi::persistent::{InAction, OutAction};
 
 use super::super::wire::{CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER, REGISTER_AND_IGNORE};
-use super::super::words::{key, kind, list};
-use super::parse::{Action, Expect, Options, Plain, PortAction, PortId, Ports, Reset, Step};
+use super::super::words::{key, kind, list, spaced};
+use super::parse::{Action, Expect, Options, PortAction, PortId, Ports, Step};
 
 /// Explains that `step` went wrong as `reason` says, after the steps `earlier`.
 pub(super) fn failure(earlier: &[Step], step: &Step, reason: &str) -> String {
@@ -54,18 +54,10 @@ pub(super) fn command(action: &PortAction) -> Option<String> {
             None => return Some(format!("PERSISTENT RESERVE IN with service action {action:02x}h")),
         },
         PortAction::Move { .. } => "REGISTER AND MOVE",
-        PortAction::Plain(Plain::TestUnitReady) => "TEST UNIT READY",
-        PortAction::Plain(Plain::Inquiry) => "INQUIRY",
-        PortAction::Plain(Plain::ReportLuns) => "REPORT LUNS",
-        PortAction::Plain(Plain::Read) => "READ(10)",
-        PortAction::Plain(Plain::Reserve6) => "RESERVE(6)",
-        PortAction::Plain(Plain::Release6) => "RELEASE(6)",
-        PortAction::Plain(Plain::Reserve10) => "RESERVE(10)",
-        PortAction::Plain(Plain::Release10) => "RELEASE(10)",
+        PortAction::Plain(plain) => plain.name,
+        PortAction::Read => "READ(10)",
         PortAction::Write(_) => "WRITE(10)",
-        PortAction::Reset(Reset::Unit) => "LOGICAL UNIT RESET",
-        PortAction::Reset(Reset::Warm) => "TARGET WARM RESET",
-        PortAction::Reset(Reset::Cold) => "TARGET COLD RESET",
+        PortAction::Reset(function) => return Some(spaced(function)),
         PortAction::Block(_)
         | PortAction::Attention(_)
         | PortAction::NoAttention

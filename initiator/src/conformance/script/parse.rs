@@ -1,5 +1,6 @@
 //! The script parser.
 
+use lunkeep_common::pdu::task_management::TaskManagementFunction;
 use lunkeep_common::scsi::Asc;
 
 use super::super::wire;
@@ -57,6 +58,7 @@ pub(super) enum PortAction {
     Move { key: u64, action_key: u64, to: PortId, options: Options },
     In(u8),
     Plain(Plain),
+    Read,
     Write(u8),
     Block(u8),
     Attention(Asc),
@@ -64,28 +66,28 @@ pub(super) enum PortAction {
     Login,
     Logout,
     Disconnect,
-    Reset(Reset),
+    Reset(TaskManagementFunction),
 }
 
-/// Commands without arguments.
+/// A command without arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Plain {
-    TestUnitReady,
-    Inquiry,
-    ReportLuns,
-    Read,
-    Reserve6,
-    Release6,
-    Reserve10,
-    Release10,
+pub(super) struct Plain {
+    verb: &'static str,
+    pub(super) name: &'static str,
+    pub(super) cdb: [u8; 10],
+    /// The length of its data from the target.
+    pub(super) len: u32,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reset {
-    Unit,
-    Warm,
-    Cold,
-}
+const PLAIN: [Plain; 7] = [
+    Plain { verb: "tur", name: "TEST UNIT READY", cdb: [0; 10], len: 0 },
+    Plain { verb: "inquiry", name: "INQUIRY", cdb: [0x12, 0, 0, 0, 96, 0, 0, 0, 0, 0], len: 96 },
+    Plain { verb: "luns", name: "REPORT LUNS", cdb: [0xa0, 0, 0, 0, 0, 0, 0, 0, 16, 0], len: 4096 },
+    Plain { verb: "reserve6", name: "RESERVE(6)", cdb: [0x16, 0, 0, 0, 0, 0, 0, 0, 0, 0], len: 0 },
+    Plain { verb: "release6", name: "RELEASE(6)", cdb: [0x17, 0, 0, 0, 0, 0, 0, 0, 0, 0], len: 0 },
+    Plain { verb: "reserve10", name: "RESERVE(10)", cdb: [0x56, 0, 0, 0, 0, 0, 0, 0, 0, 0], len: 0 },
+    Plain { verb: "release10", name: "RELEASE(10)", cdb: [0x57, 0, 0, 0, 0, 0, 0, 0, 0, 0], len: 0 },
+];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Options {
@@ -121,99 +123,89 @@ pub(super) fn lines(text: &str) -> impl Iterator<Item = &str> {
 }
 
 pub(super) fn parse(text: &str) -> Result<Vec<Step>, ScriptError> {
-    lines(text)
-        .map(|line| step(line).map_err(|reason| ScriptError { step: line.to_owned(), reason }))
-        .collect()
+    lines(text).map(step).collect()
 }
 
-fn step(line: &str) -> Result<Step, String> {
-    let (act, expect) = match line.split_once(" = ") {
-        Some((act, expect)) => (act, expect),
-        None => (line, "good"),
-    };
-    let expect = expect.split('|').map(|one| expectation(one.trim())).collect::<Result<_, _>>()?;
-    Ok(Step { act: self::act(act)?, expect })
+fn step(line: &str) -> Result<Step, ScriptError> {
+    let invalid = |what| ScriptError { step: line.to_owned(), reason: format!("the {what} is invalid") };
+    let (action, expect) = line.split_once(" = ").unwrap_or((line, "good"));
+    let expect = expect.split('|').map(|one| expectation(one.trim())).collect::<Option<_>>();
+    let expect = expect.ok_or_else(|| invalid("expected result"))?;
+    Ok(Step { act: act(action).ok_or_else(|| invalid("action"))?, expect })
 }
 
-fn expectation(text: &str) -> Result<Expect, String> {
-    Ok(match text.split_once(' ') {
+fn expectation(text: &str) -> Option<Expect> {
+    Some(match text.split_once(' ') {
         None if text == "good" => Expect::Good,
         None if text == "conflict" => Expect::Conflict,
         None if text == "refused" => Expect::Refused,
         Some(("illegal", code)) => Expect::Illegal(asc(code)?),
         Some(("ua", code)) => Expect::Attention(asc(code)?),
-        _ => return Err(format!("nothing can be expected to be {text:?}")),
+        _ => return None,
     })
 }
 
-fn asc(text: &str) -> Result<Asc, String> {
-    let (code, qualifier) = text.split_once('/').ok_or("a code is XX/YY")?;
-    Ok(Asc { code: hex(code)?, qualifier: hex(qualifier)? })
+fn asc(text: &str) -> Option<Asc> {
+    let (code, qualifier) = text.split_once('/')?;
+    Some(Asc { code: hex(code)?, qualifier: hex(qualifier)? })
 }
 
-fn hex(text: &str) -> Result<u8, String> {
-    u8::from_str_radix(text, 16).map_err(|error| format!("{text:?}: {error}"))
+fn hex(text: &str) -> Option<u8> {
+    u8::from_str_radix(text, 16).ok()
 }
 
-fn key(text: &str) -> Result<u64, String> {
+fn key(text: &str) -> Option<u64> {
     match text.as_bytes() {
-        [b'0'] => Ok(0),
-        [letter @ b'a'..=b'f'] => Ok(SCRIPT_KEY | u64::from(*letter)),
-        _ => Err(format!("{text:?} is no key")),
+        [b'0'] => Some(0),
+        [letter @ b'a'..=b'f'] => Some(SCRIPT_KEY | u64::from(*letter)),
+        _ => None,
     }
 }
 
-fn who(text: &str) -> Result<PortId, String> {
-    let (letter, second) = match text.strip_suffix('2') {
-        Some(letter) => (letter, true),
-        None => (text, false),
-    };
-    match letter.chars().next() {
-        Some(letter @ 'A'..='E') if text.len() == 1 + usize::from(second) => Ok(PortId { letter, second }),
-        _ => Err(format!("{text:?} is no port")),
+fn who(text: &str) -> Option<PortId> {
+    match *text.as_bytes() {
+        [letter @ b'A'..=b'E'] => Some(PortId { letter: letter.into(), second: false }),
+        [letter @ b'A'..=b'E', b'2'] => Some(PortId { letter: letter.into(), second: true }),
+        _ => None,
     }
 }
 
-fn number<T: std::str::FromStr<Err = std::num::ParseIntError>>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|error| format!("{text:?}: {error}"))
-}
-
-fn act(text: &str) -> Result<Action, String> {
+fn act(text: &str) -> Option<Action> {
     let words: Vec<&str> = text.split_whitespace().collect();
-    Ok(match words.as_slice() {
+    Some(match words.as_slice() {
         ["keys", keys @ ..] => {
-            let mut keys = keys.iter().map(|text| key(text)).collect::<Result<Vec<_>, _>>()?;
+            let mut keys = keys.iter().map(|text| key(text)).collect::<Option<Vec<_>>>()?;
             keys.sort_unstable();
             Action::Keys(keys)
         }
         ["holder", "none"] => Action::Holder(None),
         ["holder", holder, kind] => Action::Holder(Some((key(holder)?, hex(kind)?))),
         ["status", listed @ ..] => {
-            Action::Status(listed.iter().map(|text| self::listed(text)).collect::<Result<_, _>>()?)
+            Action::Status(listed.iter().map(|text| self::listed(text)).collect::<Option<_>>()?)
         }
         ["persists", "0"] => Action::Persists(false),
         ["persists", "1"] => Action::Persists(true),
         ["mark"] => Action::Mark,
-        ["generation", by] => Action::Generation(number(by)?),
+        ["generation", by] => Action::Generation(by.parse().ok()?),
         ["restart"] => Action::Restart,
         [port, verb, rest @ ..] => Action::By(who(port)?, self::verb(verb, rest)?),
-        _ => return Err("there is no such step".into()),
+        _ => return None,
     })
 }
 
-fn listed(text: &str) -> Result<Listed, String> {
-    let (port, rest) = text.split_once(':').ok_or("a registration is PORT:KEY")?;
+fn listed(text: &str) -> Option<Listed> {
+    let (port, rest) = text.split_once(':')?;
     let letter = rest.trim_end_matches(['*', '+']);
-    Ok(Listed { who: who(port)?, key: key(letter)?, holds: rest.contains('*'), all: rest.contains('+') })
+    Some(Listed { who: who(port)?, key: key(letter)?, holds: rest.contains('*'), all: rest.contains('+') })
 }
 
-fn verb(verb: &str, rest: &[&str]) -> Result<PortAction, String> {
+fn verb(verb: &str, rest: &[&str]) -> Option<PortAction> {
     use wire::{CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER, REGISTER_AND_IGNORE, RELEASE, RESERVE};
     let out = |action, own: &str, other: &str, scope_type: &str, rest: &[&str]| {
         let (key, action_key, scope_type) = (key(own)?, key(other)?, hex(scope_type)?);
-        Ok::<_, String>(PortAction::Out { action, key, action_key, scope_type, options: options(rest)? })
+        Some(PortAction::Out { action, key, action_key, scope_type, options: options(rest)? })
     };
-    Ok(match (verb, rest) {
+    Some(match (verb, rest) {
         ("register", [own, new, rest @ ..]) => out(REGISTER, own, new, "0", rest)?,
         ("ignore", [own, new, rest @ ..]) => out(REGISTER_AND_IGNORE, own, new, "0", rest)?,
         ("reserve", [own, kind, rest @ ..]) => out(RESERVE, own, "0", kind, rest)?,
@@ -226,14 +218,7 @@ fn verb(verb: &str, rest: &[&str]) -> Result<PortAction, String> {
             PortAction::Move { key: key(own)?, action_key: key(new)?, to: who(to)?, options: options(rest)? }
         }
         ("in", [action]) => PortAction::In(hex(action)?),
-        ("tur", []) => PortAction::Plain(Plain::TestUnitReady),
-        ("inquiry", []) => PortAction::Plain(Plain::Inquiry),
-        ("luns", []) => PortAction::Plain(Plain::ReportLuns),
-        ("read", []) => PortAction::Plain(Plain::Read),
-        ("reserve6", []) => PortAction::Plain(Plain::Reserve6),
-        ("release6", []) => PortAction::Plain(Plain::Release6),
-        ("reserve10", []) => PortAction::Plain(Plain::Reserve10),
-        ("release10", []) => PortAction::Plain(Plain::Release10),
+        ("read", []) => PortAction::Read,
         ("write", [byte]) => PortAction::Write(hex(byte)?),
         ("block", [byte]) => PortAction::Block(hex(byte)?),
         ("ua", [code]) => PortAction::Attention(asc(code)?),
@@ -241,14 +226,15 @@ fn verb(verb: &str, rest: &[&str]) -> Result<PortAction, String> {
         ("login", []) => PortAction::Login,
         ("logout", []) => PortAction::Logout,
         ("cut", []) => PortAction::Disconnect,
-        ("lureset", []) => PortAction::Reset(Reset::Unit),
-        ("warmreset", []) => PortAction::Reset(Reset::Warm),
-        ("coldreset", []) => PortAction::Reset(Reset::Cold),
-        _ => return Err(format!("a port cannot {verb:?} with {rest:?}")),
+        ("lureset", []) => PortAction::Reset(TaskManagementFunction::LogicalUnitReset),
+        ("warmreset", []) => PortAction::Reset(TaskManagementFunction::TargetWarmReset),
+        ("coldreset", []) => PortAction::Reset(TaskManagementFunction::TargetColdReset),
+        (_, []) => PortAction::Plain(PLAIN.into_iter().find(|plain| plain.verb == verb)?),
+        _ => return None,
     })
 }
 
-fn options(words: &[&str]) -> Result<Options, String> {
+fn options(words: &[&str]) -> Option<Options> {
     let mut options = Options::default();
     for word in words {
         match (*word, word.split_once('=')) {
@@ -257,14 +243,14 @@ fn options(words: &[&str]) -> Result<Options, String> {
             ("unreg", _) => options.unregister = true,
             ("ports=!", _) => options.ports = Ports::Truncated,
             (_, Some(("ports", list))) => {
-                options.ports = Ports::Of(list.split(',').map(who).collect::<Result<_, _>>()?);
+                options.ports = Ports::Of(list.split(',').map(who).collect::<Option<_>>()?);
             }
-            (_, Some(("len", len))) => options.len = Some(number(len)?),
-            (_, Some(("port", port))) => options.port = Some(number(port)?),
-            _ => return Err(format!("there is no option {word:?}")),
+            (_, Some(("len", len))) => options.len = Some(len.parse().ok()?),
+            (_, Some(("port", port))) => options.port = Some(port.parse().ok()?),
+            _ => return None,
         }
     }
-    Ok(options)
+    Some(options)
 }
 
 #[cfg(test)]

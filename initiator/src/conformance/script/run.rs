@@ -6,13 +6,13 @@ use bytes::Bytes;
 use lunkeep_common::pdu::task_management::{TaskManagementFunction, TaskManagementResult};
 use lunkeep_common::scsi::{Asc, SenseKey};
 
-use super::super::case::Stop;
+use super::super::case::{Stop, check};
 use super::super::lab::Lab;
 use super::super::port::{Answer, Command, Port};
 use super::super::wire::{self, ListFlags};
 use super::super::words;
 use super::describe;
-use super::parse::{Action, Expect, Listed, Options, Plain, PortAction, PortId, Ports, Reset, Step, parse};
+use super::parse::{Action, Expect, Listed, Options, PortAction, PortId, Ports, Step, parse};
 use crate::iscsi::commands::Transfer;
 use crate::iscsi::engine::Error;
 
@@ -91,13 +91,13 @@ impl Interpreter<'_> {
             Action::By(who, verb) => self.port_step(*who, verb, &step.expect).await,
             Action::Keys(expected) => {
                 let (_, found) = self.lab.keys().await?;
-                equal(*expected == found, || {
+                check(*expected == found, || {
                     format!("READ KEYS shows {} instead of {}", words::keys(&found), words::keys(expected))
                 })
             }
             Action::Holder(expected) => {
                 let found = self.lab.reservation().await?;
-                equal(*expected == found, || {
+                check(*expected == found, || {
                     let (found, expected) = (words::reservation(found), words::reservation(*expected));
                     format!("READ RESERVATION shows {found} instead of {expected}")
                 })
@@ -106,7 +106,7 @@ impl Interpreter<'_> {
             Action::Persists(expected) => {
                 let data = self.lab.read(wire::REPORT_CAPABILITIES).await?;
                 let found = wire::capabilities(&data).map_err(Stop::Failed)?.persist_active;
-                equal(*expected == found, || {
+                check(*expected == found, || {
                     let (found, expected) = (u8::from(found), u8::from(*expected));
                     format!("REPORT CAPABILITIES shows PTPL_A {found} instead of {expected}")
                 })
@@ -118,7 +118,7 @@ impl Interpreter<'_> {
             Action::Generation(by) => {
                 let (found, _) = self.lab.keys().await?;
                 let grown = found.wrapping_sub(self.mark);
-                equal(grown == *by, || {
+                check(grown == *by, || {
                     format!("PRGENERATION went from {} to {found} instead of growing by {by}", self.mark)
                 })
             }
@@ -137,13 +137,15 @@ impl Interpreter<'_> {
                 let flags = ListFlags { aptpl: options.aptpl, all_target_ports: options.all };
                 let mut list = wire::basic_list(*key, *action_key, flags, ports.as_deref());
                 list.resize(options.len.unwrap_or(list.len()), 0);
-                out(*action, *scope_type, list)
+                Command::reserve_out(*action, *scope_type, list)
             }
             PortAction::Move { key, action_key, to, options } => {
                 self.register_and_move(*key, *action_key, *to, options).await?
             }
-            PortAction::In(action) => Command::new(wire::reserve_in(*action, 8192), Transfer::In(8192)),
-            PortAction::Plain(plain) => plain.command(block_length),
+            PortAction::In(action) => Command::reserve_in(*action, 8192),
+            PortAction::Plain(plain) if plain.len == 0 => Command::new(wire::pad(plain.cdb), Transfer::None),
+            PortAction::Plain(plain) => Command::new(wire::pad(plain.cdb), Transfer::In(plain.len)),
+            PortAction::Read => read(block_length),
             PortAction::Write(byte) => {
                 let data = Bytes::from(vec![*byte; block_length as usize]);
                 Command::new(wire::pad([0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0]), Transfer::Out(data))
@@ -178,10 +180,7 @@ impl Interpreter<'_> {
             Ports::Of(all) => all.clone(),
             Ports::Truncated => vec![PortId { letter: 'B', second: false }],
         };
-        let id = |who: &PortId| {
-            let port = self.new_port(*who)?;
-            Ok(wire::transport_id(port.identity().name.as_str(), port.identity().isid.0))
-        };
+        let id = |who: &PortId| Ok(self.new_port(*who)?.transport_id());
         let mut ids = all.iter().map(id).collect::<Result<Vec<_>, Stop>>()?;
         if *ports == Ports::Truncated {
             // Leave the ID four bytes shorter than its length field says.
@@ -197,14 +196,13 @@ impl Interpreter<'_> {
         to: PortId,
         options: &Options,
     ) -> Result<Command, Stop> {
-        let port = self.new_port(to)?;
-        let id = wire::transport_id(port.identity().name.as_str(), port.identity().isid.0);
+        let id = self.new_port(to)?.transport_id();
         let target_port = match options.port {
             Some(port) => port,
             None => self.target_port().await?,
         };
         let list = wire::move_list(key, action_key, options.unregister, options.aptpl, target_port, &id);
-        Ok(out(wire::REGISTER_AND_MOVE, 0, list))
+        Ok(Command::reserve_out(wire::REGISTER_AND_MOVE, 0, list))
     }
 
     /// The first portal's RELATIVE TARGET PORT IDENTIFIER, taken from a registration made through it.
@@ -248,13 +246,13 @@ impl Interpreter<'_> {
                 }
             }
         }
-        equal(missing.is_empty(), || {
+        check(missing.is_empty(), || {
             format!("READ FULL STATUS should not show {}", words::registrations(&missing))
         })
     }
 
     async fn block(&mut self, who: PortId, byte: u8) -> Result<(), Stop> {
-        let command = Plain::Read.command(self.lab.facts.block_length);
+        let command = read(self.lab.facts.block_length);
         match self.port(who)?.send(&command).await {
             Answer::Good(data) => data.iter().find(|found| **found != byte).map_or(Ok(()), |found| {
                 Err(Stop::Failed(format!("{who} read {found:02x}h from block 0 instead of {byte:02x}h")))
@@ -268,12 +266,12 @@ impl Interpreter<'_> {
         port.drain_attentions().await;
         let seen = std::mem::take(&mut port.attentions);
         match verb {
-            PortAction::Attention(expected) => equal(seen.contains(expected), || {
+            PortAction::Attention(expected) => check(seen.contains(expected), || {
                 format!("{who} got {} instead of {expected:?}", words::attentions(&seen))
             }),
             _ => {
                 let about = seen.iter().any(|asc| RESERVATION_ATTENTIONS.contains(asc));
-                equal(!about, || {
+                check(!about, || {
                     format!("{who} got {}, but should get none about reservations", words::attentions(&seen))
                 })
             }
@@ -296,12 +294,13 @@ impl Interpreter<'_> {
         }
     }
 
-    async fn reset(&mut self, who: PortId, verb: &PortAction, reset: Reset) -> Result<(), Stop> {
-        let function = match reset {
-            Reset::Unit => TaskManagementFunction::LogicalUnitReset,
-            Reset::Warm => TaskManagementFunction::TargetWarmReset,
-            Reset::Cold => TaskManagementFunction::TargetColdReset,
-        };
+    async fn reset(
+        &mut self,
+        who: PortId,
+        verb: &PortAction,
+        function: TaskManagementFunction,
+    ) -> Result<(), Stop> {
+        let is_cold = function == TaskManagementFunction::TargetColdReset;
         match self.port(who)?.manage(function).await {
             Ok(TaskManagementResult::FunctionComplete) => {}
             Ok(
@@ -315,38 +314,19 @@ impl Interpreter<'_> {
                 return Err(Stop::Failed(format!("the target answered {}", words::response(result))));
             }
             // A cold reset may end the session before its response arrives (RFC 7143 §11.5.1).
-            Err(Error::Lost { .. }) if reset == Reset::Cold => {}
+            Err(Error::Lost { .. }) if is_cold => {}
             Err(error) => return Err(Stop::Failed(error.to_string())),
         }
-        if reset == Reset::Cold {
+        if is_cold {
             self.ports.values_mut().for_each(Port::disconnect);
         }
         Ok(())
     }
 }
 
-fn out(action: u8, scope_type: u8, list: Vec<u8>) -> Command {
-    Command::new(wire::reserve_out(action, scope_type, list.len()), Transfer::Out(list.into()))
-}
-
-impl Plain {
-    fn command(self, block_length: u32) -> Command {
-        let none = |cdb| Command::new(cdb, Transfer::None);
-        match self {
-            Self::TestUnitReady => Command::test_unit_ready(),
-            Self::Inquiry => Command::new(wire::pad([0x12, 0, 0, 0, 96, 0]), Transfer::In(96)),
-            Self::ReportLuns => {
-                Command::new(wire::pad([0xa0, 0, 0, 0, 0, 0, 0, 0, 16, 0, 0, 0]), Transfer::In(4096))
-            }
-            Self::Read => {
-                Command::new(wire::pad([0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0]), Transfer::In(block_length))
-            }
-            Self::Reserve6 => none(wire::pad([0x16, 0, 0, 0, 0, 0])),
-            Self::Release6 => none(wire::pad([0x17, 0, 0, 0, 0, 0])),
-            Self::Reserve10 => none(wire::pad([0x56, 0, 0, 0, 0, 0, 0, 0, 0, 0])),
-            Self::Release10 => none(wire::pad([0x57, 0, 0, 0, 0, 0, 0, 0, 0, 0])),
-        }
-    }
+/// READ(10) of block 0.
+fn read(block_length: u32) -> Command {
+    Command::new(wire::pad([0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0]), Transfer::In(block_length))
 }
 
 /// Checks a response against the expected results.
@@ -370,8 +350,4 @@ fn check_response(verb: &PortAction, answer: &Answer, expect: &[Expect]) -> Resu
 /// Names only the command, so that the report can merge the cases that one missing feature stops.
 fn declined(verb: &PortAction, answer: &dyn std::fmt::Display) -> Stop {
     Stop::NotSupported(format!("{}: {answer}", describe::command(verb).unwrap_or_default()))
-}
-
-fn equal(equal: bool, reason: impl FnOnce() -> String) -> Result<(), Stop> {
-    if equal { Ok(()) } else { Err(Stop::Failed(reason())) }
 }
