@@ -8,7 +8,6 @@
 pub mod api;
 pub mod block;
 pub mod cluster;
-mod compat;
 pub mod iscsi;
 #[doc(hidden)]
 pub mod limits;

@@ -1,18 +1,35 @@
-//! Keeps secrets in arguments out of error messages.
+//! Parsers of values that several commands take. Keeps secrets in arguments out of error messages.
 
 use std::ffi::OsStr;
+use std::fmt::Display;
+use std::time::Duration;
 
 use clap::builder::TypedValueParser;
 use clap::error::{ContextValue, ErrorKind};
 use clap::{Arg, Command, Error};
-use lunkeep_common::text::{escape, redact_argument};
+use lunkeep_common::scsi::Lun;
+use lunkeep_common::text::{escape, redact_argument, url};
+
+pub(super) fn lun(text: &str) -> Result<Lun, &'static str> {
+    url::lun(text).ok_or("not a number from 0 to 65535")
+}
+
+/// Parses a number of seconds, which may have a fraction.
+pub(super) fn seconds(text: &str) -> Option<Duration> {
+    Duration::try_from_secs_f64(text.parse().ok()?).ok()
+}
 
 /// A value parser for arguments that may be URLs. Unlike clap's function parser, it redacts secrets from
 /// errors.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RedactingParser<T>(pub(super) fn(&str) -> Result<T, String>);
+pub(super) struct RedactingParser<F>(pub(super) F);
 
-impl<T: Clone + Send + Sync + 'static> TypedValueParser for RedactingParser<T> {
+impl<F, T, E> TypedValueParser for RedactingParser<F>
+where
+    F: Fn(&str) -> Result<T, E> + Clone + Send + Sync + 'static,
+    T: Clone + Send + Sync + 'static,
+    E: Display,
+{
     type Value = T;
 
     fn parse_ref(&self, command: &Command, argument: Option<&Arg>, value: &OsStr) -> Result<T, Error> {

@@ -1,14 +1,13 @@
 //! `attach`: a LUN as a local block device.
 
 use std::ffi::OsString;
-use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use clap::Args;
 use lunkeep_common::scsi::Lun;
+use lunkeep_common::text::shell;
 use serde_json::json;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
@@ -18,12 +17,12 @@ use super::connection::ConnectionArguments;
 use super::device::{self, Opened, PathArguments};
 use super::failure::{Exit, Failure};
 use super::job::{GraceArguments, Job, JobArguments, Limits};
-use super::place::{Place, exit_code, quoted};
+use super::place::{Place, exit_code};
 use super::signals::Signals;
-use super::{output, size, url};
-use crate::block::{Answer, BlockDevice, Event, ExtentsAnswer, Geometry, Io, Refreshed};
+use super::{argument, output, size, url};
+use crate::block::{BlockDevice, Event, Io};
 use crate::cli::argument::RedactingParser;
-use crate::nbd::{Export, ExportError, Server, Socket};
+use crate::nbd::{Export, Server};
 use crate::tasks;
 
 #[derive(Debug, Args)]
@@ -36,7 +35,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "PATH", required_unless_present = "command")]
     socket: Option<PathBuf>,
     /// Also export this LUN of the target, over the same session. The export name is the LUN number. May be repeated.
-    #[arg(long = "also-lun", value_name = "LUN", value_parser = number, conflicts_with = "paths")]
+    #[arg(long = "also-lun", value_name = "LUN", value_parser = argument::lun, conflicts_with = "paths")]
     also: Vec<Lun>,
     /// Reject all writes.
     #[arg(long)]
@@ -55,81 +54,10 @@ pub(super) struct Arguments {
     command: Vec<OsString>,
 }
 
-fn number(text: &str) -> Result<Lun, String> {
-    url::lun(text).ok_or_else(|| "not a number from 0 to 65535".into())
-}
-
-/// A device wrapper that tracks whether there are unflushed writes.
-struct FlushTracker {
-    device: Arc<dyn BlockDevice>,
-    changes: Arc<Changes>,
-}
-
-/// Counts the writes that have completed or been cancelled, and how many of them have been flushed.
-#[derive(Default)]
-struct Changes {
-    ended: AtomicU64,
-    flushed: AtomicU64,
-}
-
-impl Changes {
-    fn are_flushed(&self) -> bool {
-        self.flushed.load(Ordering::SeqCst) == self.ended.load(Ordering::SeqCst)
-    }
-}
-
-/// A guard for one write in flight. Dropping it counts the write as finished, even if it was cancelled.
-struct Change(Arc<Changes>);
-
-impl Drop for Change {
-    fn drop(&mut self) {
-        self.0.ended.fetch_add(1, Ordering::SeqCst);
-    }
-}
-
-impl BlockDevice for FlushTracker {
-    fn geometry(&self) -> Geometry {
-        self.device.geometry()
-    }
-
-    fn refresh(&self) -> Refreshed {
-        self.device.refresh()
-    }
-
-    fn submit(&self, io: Io) -> Answer {
-        if io.changes_data() {
-            let (change, answer) = (Change(self.changes.clone()), self.device.submit(io));
-            return Box::pin(async move {
-                let result = answer.await;
-                drop(change);
-                result
-            });
-        }
-        let covers = matches!(io, Io::Flush).then(|| self.changes.ended.load(Ordering::SeqCst));
-        let answer = self.device.submit(io);
-        let Some(covers) = covers else { return answer };
-        let changes = self.changes.clone();
-        Box::pin(async move {
-            let flushed = answer.await?;
-            changes.flushed.fetch_max(covers, Ordering::SeqCst);
-            Ok(flushed)
-        })
-    }
-
-    fn extents(&self, range: Range<u64>) -> Option<ExtentsAnswer> {
-        self.device.extents(range)
-    }
-
-    fn events(&self) -> Receiver<Event> {
-        self.device.events()
-    }
-}
-
 /// An attached LUN and its export.
 struct Attached {
     lun: Lun,
     opened: Opened,
-    served: Arc<FlushTracker>,
     export: String,
     read_only: bool,
 }
@@ -137,18 +65,13 @@ struct Attached {
 impl Attached {
     fn new(arguments: &Arguments, lun: Lun, opened: Opened, export: String) -> Self {
         let read_only = arguments.read_only || opened.device.geometry().read_only;
-        let served = FlushTracker { device: opened.device.clone(), changes: Arc::default() };
-        Self { lun, opened, served: Arc::new(served), export, read_only }
+        Self { lun, opened, export, read_only }
     }
 
     fn export(&self, arguments: &Arguments) -> Export {
-        let description = format!("{} at {}", self.served.geometry().identity, arguments.url.portal);
-        Export {
-            name: self.export.clone(),
-            description,
-            read_only: self.read_only,
-            device: self.served.clone(),
-        }
+        let device = self.opened.device.clone();
+        let description = format!("{} at {}", device.geometry().identity, arguments.url.portal);
+        Export { name: self.export.clone(), description, read_only: self.read_only, device }
     }
 }
 
@@ -170,11 +93,16 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         opened = open(arguments) => opened?,
         () = signals.next() => return Ok(Exit::Success.into()),
     };
-    let result = serve(arguments, &first, &more, socket, &place, &mut signals).await;
+    let mut server = Server::new(socket, first.export(arguments))?;
+    for attached in &more {
+        server = server.and(attached.export(arguments))?;
+    }
+    let unflushed = server.unflushed();
+    let result = serve(arguments, &first, &more, server, &place, &mut signals).await;
     drop(place);
     // Flush and log out even if `serve` failed, but exit with the error from `serve`. A failed logout after a
     // successful flush loses no data.
-    let ended = end(more.into_iter().chain([first]), &mut signals).await;
+    let ended = end([first].into_iter().chain(more), unflushed, &mut signals).await;
     if let (Err(_), Err(failure)) = (&result, &ended) {
         output::error(failure);
     }
@@ -187,17 +115,14 @@ async fn serve(
     arguments: &Arguments,
     first: &Attached,
     more: &[Attached],
-    socket: Socket,
+    server: Server,
     place: &Place,
     signals: &mut Signals,
 ) -> Result<ExitCode, Failure> {
     let device = &first.opened.device;
     let mut events = device.events();
     let mut others = JoinSet::new();
-    let local = |error: ExportError| Failure::local(error.to_string());
-    let mut server = Server::new(socket, first.export(arguments)).map_err(local)?;
     for attached in more {
-        server = server.and(attached.export(arguments)).map_err(local)?;
         others.spawn(tasks::boxed(listen(attached.export.clone(), attached.opened.device.clone())));
     }
     let (end, writes_lost) = (server.end(), server.writes_lost());
@@ -252,13 +177,17 @@ async fn disk_ended(events: &mut Receiver<Event>, device: &Arc<dyn BlockDevice>)
 }
 
 /// Flushes any writes that clients left unflushed, and logs out.
-async fn end(all: impl Iterator<Item = Attached>, signals: &mut Signals) -> Result<(), Failure> {
+async fn end(
+    all: impl Iterator<Item = Attached>,
+    unflushed: impl Fn(usize) -> bool,
+    signals: &mut Signals,
+) -> Result<(), Failure> {
     let orderly = async {
         let mut result = Ok(());
-        for Attached { lun, opened, served, .. } in all {
+        for (index, Attached { lun, opened, .. }) in all.enumerate() {
             // Flush only if there are unflushed writes, because a flush fails if another node has reserved
             // the LUN in the meantime.
-            if !served.changes.are_flushed() {
+            if unflushed(index) {
                 let flushed = opened.device.submit(Io::Flush).await.map(drop);
                 let failed = |error| Failure::from(error).while_doing(format_args!("LUN {lun}"));
                 result = result.and(flushed.map_err(failed));
@@ -337,15 +266,15 @@ fn announce(arguments: &Arguments, first: &Attached, more: &[Attached], place: &
     for path in &paths {
         output::line(format_args!("  path {path}"));
     }
-    let named = if name.is_empty() { String::new() } else { format!(" -N {}", quoted(name)) };
-    output::line(format_args!("  qemu-img info {}", quoted(&uri)));
-    output::line(format_args!("  qemu-system-x86_64 -drive {}", quoted(&place.drive(name))));
-    output::line(format_args!("  guestfish --format=raw -a {}", quoted(&place.guestfish(name))));
-    let path = quoted(&path.display().to_string());
+    let named = if name.is_empty() { String::new() } else { format!(" -N {}", shell(name)) };
+    output::line(format_args!("  qemu-img info {}", shell(&uri)));
+    output::line(format_args!("  qemu-system-x86_64 -drive {}", shell(&place.drive(name))));
+    output::line(format_args!("  guestfish --format=raw -a {}", shell(&place.guestfish(name))));
+    let path = shell(&path.display().to_string());
     output::line(format_args!("  sudo nbd-client -unix {path}{named} -b {} /dev/nbd0", geometry.block_len));
     for attached in more {
         let Attached { export, .. } = attached;
-        output::line(format_args!("  LUN {export}, {}: {}", show(attached), quoted(&place.uri(export))));
+        output::line(format_args!("  LUN {export}, {}: {}", show(attached), shell(&place.uri(export))));
     }
     output::line(if more.is_empty() { "Ctrl-C detaches it." } else { "Ctrl-C detaches them." });
 }

@@ -62,5 +62,5 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
             Ok(())
         }),
     };
-    result.map_err(|error| Failure::local(format!("{}: {error}", link.display())))
+    result.map_err(|error| Failure::at(link, error))
 }

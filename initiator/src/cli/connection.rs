@@ -181,7 +181,9 @@ impl From<LoginError> for Failure {
                 let side = if variable == login::CHAP_SECRET_VARIABLE { "chap" } else { "target" };
                 Self::usage(format!("CHAP needs --{side}-secret-file or the variable {variable}"))
             }
-            LoginError::Secret(_) | LoginError::Offer(_) => Self::usage(error.to_string()),
+            LoginError::EmptySecret(_) | LoginError::Secret(_) | LoginError::Offer(_) => {
+                Self::usage(error.to_string())
+            }
         }
     }
 }

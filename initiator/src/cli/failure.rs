@@ -1,6 +1,7 @@
 //! Exit codes, and the errors that lead to them.
 
 use std::fmt;
+use std::path::Path;
 use std::process::ExitCode;
 
 use lunkeep_common::scsi::Sense;
@@ -11,6 +12,7 @@ use crate::iscsi::commands::CommandError;
 use crate::iscsi::engine::Error;
 use crate::iscsi::engine::state::StateError;
 use crate::iscsi::session::SubmitError;
+use crate::nbd::ExportError;
 use crate::node_daemon::daemon::EndError;
 use crate::node_daemon::settings::LoadError;
 
@@ -81,6 +83,11 @@ pub struct Failure {
 impl Failure {
     pub(super) fn local(message: impl Into<String>) -> Self {
         Self { exit: Exit::Failure, message: message.into() }
+    }
+
+    /// A local failure that concerns the file at `path`.
+    pub(super) fn at(path: &Path, error: impl fmt::Display) -> Self {
+        Self::local(format!("{}: {error}", path.display()))
     }
 
     pub(super) fn usage(message: impl Into<String>) -> Self {
@@ -177,6 +184,18 @@ impl From<EndError> for Failure {
             EndError::Local(_) => Exit::Failure,
         };
         Self { exit, message: error.to_string() }
+    }
+}
+
+impl From<ExportError> for Failure {
+    fn from(error: ExportError) -> Self {
+        Self::local(error.to_string())
+    }
+}
+
+impl From<getrandom::Error> for Failure {
+    fn from(error: getrandom::Error) -> Self {
+        Self::local(format!("cannot get random bytes: {error}"))
     }
 }
 

@@ -12,7 +12,6 @@ use super::failure::{Exit, Failure};
 use super::output;
 use super::temporary::Folder;
 use crate::nbd::{FailedWrite, Socket};
-pub(super) use crate::supervisor::quoted;
 
 /// The socket's path, and any temporary directory, which is removed on drop.
 pub(super) struct Place {
@@ -33,8 +32,7 @@ impl Place {
                 (made.path().join("nbd.sock"), Some(made))
             }
         };
-        let path = std::path::absolute(&path)
-            .map_err(|error| Failure::local(format!("{}: {error}", path.display())))?;
+        let path = std::path::absolute(&path).map_err(|error| Failure::at(&path, error))?;
         let socket = Socket::bind(&path).map_err(|error| Failure::local(error.to_string()))?;
         Ok((Self { path, _folder: folder }, socket))
     }
@@ -96,13 +94,5 @@ mod tests {
         let at = |path: &str| Place { path: path.into(), _folder: None };
         assert_eq!(at("/run/my disk/nbd?.sock").uri(""), "nbd+unix:///?socket=/run/my%20disk/nbd%3F.sock");
         assert_eq!(at("/a").uri("x/y"), "nbd+unix:///x%2Fy?socket=/a");
-    }
-
-    #[test]
-    fn quoting_is_shell_safe() {
-        assert_eq!(quoted("/run/nbd.sock"), "/run/nbd.sock");
-        assert_eq!(quoted("nbd+unix:///?socket=/a"), "'nbd+unix:///?socket=/a'");
-        assert_eq!(quoted("it's"), r"'it'\''s'");
-        assert_eq!(quoted(""), "''");
     }
 }

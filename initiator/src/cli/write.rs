@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use clap::Args;
 use serde_json::json;
 
@@ -58,9 +57,9 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let bar = output::progress(len);
     let mut next = arguments.offset;
     let mut writes: VecDeque<(u64, Answer)> = VecDeque::new();
-    let mut chunk = vec![0; CHUNK_LEN as usize];
     loop {
-        let filled = fill(&mut source, &mut chunk).map_err(local)?;
+        let mut chunk = Vec::with_capacity(CHUNK_LEN as usize);
+        let filled = source.by_ref().take(CHUNK_LEN.into()).read_to_end(&mut chunk).map_err(local)?;
         if filled > 0 {
             let written = |failure: Failure| {
                 failure.while_doing(format_args!("bytes from offset {} were not written", next))
@@ -69,12 +68,12 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
             if writes.len() >= PIPELINE_DEPTH {
                 finish_one(&mut writes, &bar).await?;
             }
-            let data = Bytes::copy_from_slice(&chunk[..filled]);
-            let write = device.submit(Io::Write { offset: next, data, force_unit_access: false });
+            let write =
+                device.submit(Io::Write { offset: next, data: chunk.into(), force_unit_access: false });
             writes.push_back((filled as u64, write));
             next += filled as u64;
         }
-        if filled < chunk.len() {
+        if filled < CHUNK_LEN as usize {
             break;
         }
     }
@@ -121,20 +120,6 @@ fn check(name: &str, geometry: &Geometry, at: u64, len: u64) -> Result<(), Failu
     }
 }
 
-/// Reads until the buffer is full or the source ends.
-fn fill(source: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
-    let mut filled = 0;
-    while let Some(rest) = buffer.get_mut(filled..).filter(|rest| !rest.is_empty()) {
-        match source.read(rest) {
-            Ok(0) => break,
-            Ok(read) => filled += read,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(filled)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -151,21 +136,5 @@ mod tests {
         assert!(refused(0, 100).is_some_and(|text| text.contains("pad")));
         assert!(refused(512, 4096).is_some_and(|text| text.contains("beyond the end")));
         assert!(refused(u64::MAX - 511, 512).is_some());
-    }
-
-    #[test]
-    fn input_buffer_is_filled_despite_short_reads() {
-        struct OneByte<'a>(&'a [u8]);
-        impl Read for OneByte<'_> {
-            fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-                let one = buffer.len().min(1);
-                self.0.read(&mut buffer[..one])
-            }
-        }
-        let mut source = OneByte(b"abcdefgh");
-        let mut buffer = [0; 5];
-        assert_eq!((fill(&mut source, &mut buffer).unwrap(), &buffer), (5, b"abcde"));
-        assert_eq!((fill(&mut source, &mut buffer).unwrap(), &buffer[..3]), (3, &b"fgh"[..]));
-        assert_eq!(fill(&mut source, &mut buffer).unwrap(), 0);
     }
 }

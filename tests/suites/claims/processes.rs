@@ -84,8 +84,10 @@ fn takeovers_lose_no_acknowledged_write() {
     let mut stops = 0;
     for _ in 0..rounds {
         let stop = random.one_in(2);
-        owner.process.signal(if stop { Signal::STOP } else { Signal::KILL });
         let next = start(&target, &folder, owner.number % 3 + 1);
+        // A standby that has seen no heartbeats yet takes two seconds longer.
+        std::thread::sleep(Duration::from_millis(400));
+        owner.process.signal(if stop { Signal::STOP } else { Signal::KILL });
         wait_for_writes(&next);
         if stop {
             stops += 1;

@@ -15,17 +15,16 @@ use zeroize::Zeroizing;
 
 use crate::block::multipath::PathConfig;
 use crate::block::{Limits, LunConfig};
-use crate::cluster::claim::{DEFAULT_CLUSTER, NodeId};
+use crate::cluster::claim::{ClaimedConfig, Mode, NodeId};
+use crate::iscsi::engine::secret::{self, SecretError};
 use crate::iscsi::engine::state::{Slot, StateError, StateFolder};
-use crate::iscsi::engine::{Config, Identity, chap, secret};
+use crate::iscsi::engine::{Config, Identity, chap};
 use crate::iscsi::session::Timing;
 
 pub const STATE_VARIABLE: &str = "LUNKEEP_INITIATOR_STATE";
 pub const CHAP_SECRET_VARIABLE: &str = "LUNKEEP_CHAP_SECRET";
 const TARGET_SECRET_VARIABLE: &str = "LUNKEEP_TARGET_SECRET";
 
-/// The default number that identifies the cluster in reservation keys.
-pub(crate) const CLUSTER: NonZeroU16 = DEFAULT_CLUSTER;
 /// The default timeout of a login or command, in seconds.
 pub const TIMEOUT: u64 = 30;
 /// The default time that requests wait for an unreachable target, in seconds.
@@ -68,12 +67,13 @@ pub struct Login {
     pub warn: fn(&str),
 }
 
-/// Identifies the node that claims a LUN, by cluster tag and node number.
+/// Who claims a LUN, and in which mode.
 #[derive(Clone, Copy, Debug)]
 pub struct Claimant {
     pub cluster: NonZeroU16,
     /// The node number. By default it is derived from the initiator name.
     pub node: Option<NodeId>,
+    pub mode: Mode,
 }
 
 /// A CHAP secret, or the file that has it in its first line.
@@ -96,8 +96,10 @@ pub enum LoginError {
     NoTargetUser,
     #[error("CHAP needs a secret; none was given, and the variable {0} is not set")]
     NoSecret(&'static str),
-    #[error("{0}")]
-    Secret(String),
+    #[error("the variable {0} is empty")]
+    EmptySecret(&'static str),
+    #[error(transparent)]
+    Secret(#[from] SecretError),
     #[error("cannot negotiate: {0}")]
     Offer(#[from] OfferError),
 }
@@ -159,18 +161,18 @@ impl Login {
         Ok(LunConfig { slot: Some(slot), limits: self.limits(path_timeout), ..config })
     }
 
-    /// Returns the configuration for a LUN that this node will claim, along with this node's ID. The session
-    /// has short timeouts, because the LUN's owner must notice quickly that the target is unreachable.
+    /// Returns the configuration for a LUN that this node will claim. The session has short timeouts,
+    /// because the LUN's owner must notice quickly that the target is unreachable.
     pub async fn claimed_lun(
         &self,
         url: &Url,
         path_timeout: Duration,
         claimant: Claimant,
-    ) -> Result<(LunConfig, NodeId), LoginError> {
-        let (mut config, node) = self.claim_session(url, 0, claimant).await?;
-        config.limits = self.limits(path_timeout);
-        detect_failures_quickly(&mut config.engine);
-        Ok((config, node))
+    ) -> Result<ClaimedConfig, LoginError> {
+        let mut config = self.claim_session(url, 0, claimant).await?;
+        config.lun.limits = self.limits(path_timeout);
+        detect_failures_quickly(&mut config.lun.engine);
+        Ok(config)
     }
 
     /// Like [`Self::claimed_lun`], but with the default timeouts. If `self.slot` is set, the session uses
@@ -180,7 +182,7 @@ impl Login {
         url: &Url,
         index: u16,
         claimant: Claimant,
-    ) -> Result<(LunConfig, NodeId), LoginError> {
+    ) -> Result<ClaimedConfig, LoginError> {
         let state = self.state()?;
         let name = self.initiator_name.as_ref().unwrap_or(state.name()).clone();
         let node = claimant.node.unwrap_or_else(|| NodeId::of_name(&name));
@@ -190,7 +192,12 @@ impl Login {
         };
         let engine = self.for_url(url).config(Identity { name, isid: slot.identity().isid })?;
         let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
-        Ok((LunConfig { slot: Some(slot), ..config }, node))
+        Ok(ClaimedConfig::new(
+            LunConfig { slot: Some(slot), ..config },
+            claimant.cluster,
+            node,
+            claimant.mode,
+        ))
     }
 
     /// Configures one path of a multipath device, with short timeouts so that an unresponsive path fails over
@@ -323,13 +330,12 @@ fn read_secret(
 ) -> Result<ChapSecret, LoginError> {
     match given {
         Some(Secret::Value(secret)) => Ok(secret.clone()),
-        Some(Secret::File(path)) => secret::chap(path).map_err(LoginError::Secret),
+        Some(Secret::File(path)) => Ok(secret::read_chap(path)?),
         None => {
             let text = std::env::var(variable).or_else(|_| std::env::var(fallback)).map(Zeroizing::new);
             let text = text.map_err(|_| LoginError::NoSecret(variable))?;
             let line = text.lines().next().filter(|line| !line.is_empty());
-            line.map(ChapSecret::new)
-                .ok_or_else(|| LoginError::Secret(format!("the variable {variable} is empty")))
+            line.map(ChapSecret::new).ok_or(LoginError::EmptySecret(variable))
         }
     }
 }

@@ -14,7 +14,7 @@ use super::disk::Backend;
 use super::login::{self, Claimant, Login, Secret};
 use super::{Claim, Disk, Error, ErrorKind, Owner, Standby};
 use crate::block::multipath::MultipathSettings;
-use crate::cluster::claim::driver::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
+use crate::cluster::claim::driver::{ClaimOptions, Claimed, DiskLayout};
 use crate::cluster::claim::{self, NodeId};
 
 /// The maximum value of a timeout option. The command line has the same limit.
@@ -77,7 +77,7 @@ impl Options {
             login: Login::default(),
             path_timeout: None,
             node: None,
-            cluster: login::CLUSTER,
+            cluster: claim::DEFAULT_CLUSTER,
             mode: Mode::default(),
             claim: ClaimOptions::default(),
             standby_timeout: Claimed::STANDBY_TIMEOUT,
@@ -90,14 +90,15 @@ impl Options {
     /// A [`Disk`] uses all paths at once. A [`Claim`] uses one path at a time, and its URLs may differ only
     /// in the portal.
     pub fn path(self, url: &str) -> Self {
-        let url = url::parse(url).map_err(|error| format!("invalid URL: {error}"));
+        let url = url::parse(url).map_err(|error| Error::invalid(format!("invalid URL: {error}")));
         self.set(url, |options, url| options.urls.push(url))
     }
 
     /// Adds a fallback portal, `host[:port]`. For a `Disk` without a claim, it must be in the same portal
     /// group as the URL's portal.
     pub fn portal(self, portal: &str) -> Self {
-        self.set(url::portal(portal), |options, portal| options.portals.push(portal))
+        let portal = url::portal(portal).map_err(|error| Error::new(ErrorKind::InvalidInput, error));
+        self.set(portal, |options, portal| options.portals.push(portal))
     }
 
     /// The directory that stores this node's initiator name and ISIDs. It is created if missing, and must
@@ -112,7 +113,8 @@ impl Options {
 
     /// Uses `name` instead of the initiator name that is stored in the state directory.
     pub fn initiator_name(self, name: &str) -> Self {
-        let name = IscsiName::foreign(name).map_err(|error| format!("invalid initiator name: {error}"));
+        let name = IscsiName::foreign(name)
+            .map_err(|error| Error::invalid(format!("invalid initiator name: {error}")));
         self.set(name, |options, name| options.login.initiator_name = Some(name))
     }
 
@@ -183,15 +185,15 @@ impl Options {
     /// The default is a hash of the initiator name, so two nodes get the same number once in 4096 times. Set
     /// it in production.
     pub fn node(self, number: u16) -> Self {
-        let node =
-            NodeId::new(number).ok_or_else(|| format!("node number {number} is above {}", NodeId::MAX));
+        let node = NodeId::new(number)
+            .ok_or_else(|| Error::invalid(format!("node number {number} is above {}", NodeId::MAX)));
         self.set(node, |options, node| options.node = Some(node))
     }
 
     /// The nonzero number that identifies the cluster in reservation keys. All nodes of the cluster must use
     /// the same value. The default is `0x1ee7`.
     pub fn cluster(self, tag: u16) -> Self {
-        let tag = NonZeroU16::new(tag).ok_or_else(|| "the cluster tag must not be 0".to_owned());
+        let tag = NonZeroU16::new(tag).ok_or_else(|| Error::invalid("the cluster tag must not be 0"));
         self.set(tag, |options, tag| options.cluster = tag)
     }
 
@@ -232,7 +234,9 @@ impl Options {
     pub fn standby_timeout(self, timeout: Duration) -> Self {
         let min = Claimed::STANDBY_TIMEOUT_MIN;
         let timeout = match bounded("standby_timeout", timeout) {
-            Ok(timeout) if timeout < min => Err(format!("standby_timeout must be at least {min:?}")),
+            Ok(timeout) if timeout < min => {
+                Err(Error::invalid(format!("standby_timeout must be at least {min:?}")))
+            }
             result => result,
         };
         self.set(timeout, |options, timeout| options.standby_timeout = timeout)
@@ -325,10 +329,9 @@ impl Options {
                 "all paths of a claim must have the same target, LUN and credentials",
             ));
         }
-        let claimant = Claimant { cluster: self.cluster, node: self.node };
-        let (mut lun, node) = self.login.claimed_lun(url, path_timeout, claimant).await?;
-        lun.portals = self.all_paths(url).map(|path| path.portal).collect();
-        let config = ClaimedConfig::new(lun, self.cluster, node, mode);
+        let claimant = Claimant { cluster: self.cluster, node: self.node, mode };
+        let mut config = self.login.claimed_lun(url, path_timeout, claimant).await?;
+        config.lun.portals = self.all_paths(url).map(|path| path.portal).collect();
         Ok((Claimed::open_with(config, ClaimOptions { heartbeat, ..self.claim }).await?, path_timeout))
     }
 
@@ -346,20 +349,20 @@ impl Options {
         self.urls.iter().cloned().chain(fallbacks)
     }
 
-    fn set<T>(mut self, value: Result<T, String>, apply: impl FnOnce(&mut Self, T)) -> Self {
+    fn set<T>(mut self, value: Result<T, Error>, apply: impl FnOnce(&mut Self, T)) -> Self {
         match value {
             Ok(value) => apply(&mut self, value),
-            Err(message) => self.error = self.error.or_else(|| Some(Error::invalid(message))),
+            Err(error) => self.error = self.error.or(Some(error)),
         }
         self
     }
 }
 
-fn bounded(name: &str, timeout: Duration) -> Result<Duration, String> {
+fn bounded(name: &str, timeout: Duration) -> Result<Duration, Error> {
     if (Duration::from_millis(1)..=TIMEOUT_MAX).contains(&timeout) {
         Ok(timeout)
     } else {
-        Err(format!("{name} must be between 1 ms and one day"))
+        Err(Error::invalid(format!("{name} must be between 1 ms and one day")))
     }
 }
 

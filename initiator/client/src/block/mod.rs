@@ -38,8 +38,6 @@ pub use file::FileDevice;
 pub(crate) use lun::Roaming;
 pub use lun::{Lun, LunConfig, OpenError};
 
-#[doc(hidden)]
-pub use crate::compat::block::*;
 #[doc(inline)]
 pub use delivery::{IoGate, Limits, Policy, PolicyEvent, Reaction, ReconnectLimits};
 #[doc(inline)]

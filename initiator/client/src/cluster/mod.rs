@@ -9,6 +9,3 @@ pub mod lock;
 pub mod membership;
 #[doc(hidden)]
 pub mod redirect;
-
-#[doc(hidden)]
-pub use crate::compat::cluster::*;

@@ -150,6 +150,11 @@ impl FailStop {
         }
     }
 
+    /// Whether a write was submitted that no successful flush has covered.
+    pub(super) fn is_dirty(&self) -> bool {
+        self.state.is_dirty()
+    }
+
     /// The error of a failed write whose blocks have not been written since, if there is one.
     pub(super) fn failed_write(&self) -> Option<IoError> {
         self.state.failed_writes.first()

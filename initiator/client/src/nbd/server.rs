@@ -22,6 +22,8 @@ use crate::tasks;
 pub struct Server {
     socket: Socket,
     exports: Vec<Export>,
+    /// The device of each export.
+    devices: Vec<FailStop>,
     end: CancellationToken,
     writes_lost: CancellationToken,
 }
@@ -32,13 +34,14 @@ impl Server {
     /// # Errors
     /// Fails if NBD cannot represent the export; see [`Export::check`].
     pub fn new(socket: Socket, export: Export) -> Result<Self, ExportError> {
-        export.check()?;
-        Ok(Self {
+        let server = Self {
             socket,
-            exports: vec![export],
+            exports: Vec::new(),
+            devices: Vec::new(),
             end: CancellationToken::new(),
             writes_lost: CancellationToken::new(),
-        })
+        };
+        server.and(export)
     }
 
     /// Adds an export. Clients that request the empty name get the first one.
@@ -50,7 +53,9 @@ impl Server {
         if self.exports.iter().any(|other| other.matches_name(&export.name)) {
             return Err(ExportError::Taken(export.name));
         }
-        self.exports.push(export);
+        let device = FailStop::new(export.device, self.writes_lost.clone());
+        self.exports.push(Export { device: Arc::new(device.clone()), ..export });
+        self.devices.push(device);
         Ok(self)
     }
 
@@ -69,6 +74,13 @@ impl Server {
         self.writes_lost.child_token()
     }
 
+    /// Returns a function that tells whether clients have left unflushed writes on the export with an index.
+    #[doc(hidden)]
+    pub fn unflushed(&self) -> impl Fn(usize) -> bool + use<> {
+        let devices = self.devices.clone();
+        move |index| devices.get(index).is_some_and(FailStop::is_dirty)
+    }
+
     /// Serves until [`Server::end`] is cancelled. On return the socket is removed and no request is in
     /// flight.
     ///
@@ -77,14 +89,11 @@ impl Server {
     pub async fn run(mut self) -> io::Result<()> {
         let listener = self.socket.take_listener()?;
         let places = Arc::new(Semaphore::new(NBD_CLIENTS_MAX));
-        let (mut exports, mut monitors) = (self.exports, JoinSet::new());
-        let mut devices = Vec::new();
-        for export in &mut exports {
-            let device = FailStop::new(export.device.clone(), self.writes_lost.clone());
+        let mut monitors = JoinSet::new();
+        for device in &self.devices {
             monitors.spawn(tasks::boxed(device.clone().monitor()));
-            export.device = Arc::new(device.clone());
-            devices.push(device);
         }
+        let mut exports = self.exports;
         exports.extend(exports.first().map(zeroing::view));
         let mut clients = JoinSet::new();
         let result = loop {
@@ -116,7 +125,7 @@ impl Server {
         // Stop the `FailStop` monitor tasks. If this cancels a flush, the caller's final flush still reports
         // any lost writes.
         monitors.shutdown().await;
-        devices
+        self.devices
             .iter()
             .find_map(FailStop::failed_write)
             .map_or(result, |error| Err(io::Error::other(FailedWrite(error))))

@@ -34,7 +34,7 @@ use super::failure::Failure;
 use super::transfer::prepare;
 use super::url::Url;
 use super::{output, size, url};
-use crate::cli::argument::RedactingParser;
+use crate::cli::argument::{RedactingParser, seconds};
 use crate::iscsi::engine::{Direct, Identity, Initiator};
 use crate::limits::{BENCH_SESSIONS_MAX, TASKS_MAX, TRANSFER_LEN_MAX};
 
@@ -62,10 +62,10 @@ pub(super) struct Arguments {
     #[arg(long, conflicts_with_all = ["header_digest", "data_digest"])]
     digests: bool,
     /// Measurement time in seconds, 0.1 to 86400.
-    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = seconds::<100>)]
+    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = time)]
     time: Duration,
     /// Warm-up time in seconds, 0 to 86400.
-    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds::<0>)]
+    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = warmup)]
     warmup: Duration,
     /// Use only this many bytes from the start of the LUN [default: all].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
@@ -83,14 +83,13 @@ pub(super) struct Arguments {
     connection: ConnectionArguments,
 }
 
-/// Parses a duration in seconds, of at least `MIN` milliseconds.
-fn seconds<const MIN: u64>(text: &str) -> Result<Duration, String> {
-    let seconds: f64 = text.parse().map_err(|_| String::from("not a number of seconds"))?;
-    let range = Duration::from_millis(MIN)..=Duration::from_secs(86400);
-    Duration::try_from_secs_f64(seconds)
-        .ok()
-        .filter(|duration| range.contains(duration))
-        .ok_or_else(|| format!("not between {} and 86400 seconds", range.start().as_secs_f64()))
+fn time(text: &str) -> Result<Duration, &'static str> {
+    let time = warmup(text).ok().filter(|time| *time >= Duration::from_millis(100));
+    time.ok_or("not between 0.1 and 86400 seconds")
+}
+
+fn warmup(text: &str) -> Result<Duration, &'static str> {
+    seconds(text).filter(|time| *time <= Duration::from_secs(86400)).ok_or("not between 0 and 86400 seconds")
 }
 
 impl Arguments {
@@ -128,10 +127,11 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
 
     let seed = match arguments.seed {
         Some(seed) => seed,
-        None => random()?,
+        None => getrandom::u64()?,
     };
     let node = arguments.connection.node(&arguments.url)?;
-    let ports = Ports { name: node.name.clone(), seed: u32::try_from(random()? >> 40).unwrap_or_default() };
+    let ports =
+        Ports { name: node.name.clone(), seed: u32::try_from(getrandom::u64()? >> 40).unwrap_or_default() };
     let plan = {
         let initiator = arguments.initiator(ports.identity(0))?;
         let lun = initiator.login(&arguments.url.portal, &arguments.url.target).await?.lun(arguments.url.lun);
@@ -208,10 +208,6 @@ async fn log_in(arguments: &Arguments, ports: &Ports, session: u16) -> Result<Di
     let initiator = arguments.initiator(ports.identity(session))?;
     let login = initiator.login_direct(&arguments.url.portal, &arguments.url.target).await;
     login.map_err(|error| Failure::from(error).while_doing(format_args!("session {}", session + 1)))
-}
-
-fn random() -> Result<u64, Failure> {
-    getrandom::u64().map_err(|error| Failure::local(format!("cannot get random bytes: {error}")))
 }
 
 #[cfg(test)]

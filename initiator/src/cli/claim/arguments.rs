@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, ValueEnum};
 use lunkeep_common::text::TargetAddress;
 
-use super::super::argument::RedactingParser;
+use super::super::argument::{RedactingParser, seconds};
 use super::super::connection::ConnectionArguments;
 use super::super::failure::{Exit, Failure};
 use super::super::signals::Signals;
@@ -166,32 +166,26 @@ enum LayoutArgument {
     LastMib,
 }
 
-pub(in super::super) fn node(text: &str) -> Result<NodeId, String> {
-    let number = text.parse().ok().and_then(NodeId::new);
-    number.ok_or_else(|| format!("not a number from 0 to {}", NodeId::MAX))
+pub(in super::super) fn node(text: &str) -> Result<NodeId, &'static str> {
+    text.parse().ok().and_then(NodeId::new).ok_or("not a number from 0 to 4095")
 }
 
-pub(in super::super) fn cluster(text: &str) -> Result<NonZeroU16, String> {
-    let tag = u16::from_str_radix(text, 16).ok().and_then(NonZeroU16::new);
-    tag.ok_or_else(|| "not a hexadecimal number from 1 to ffff".to_owned())
+pub(in super::super) fn cluster(text: &str) -> Result<NonZeroU16, &'static str> {
+    u16::from_str_radix(text, 16)
+        .ok()
+        .and_then(NonZeroU16::new)
+        .ok_or("not a hexadecimal number from 1 to ffff")
 }
 
 /// Hexadecimal digits, also after `0x`, are never a name, so that a mistyped tag is refused.
-fn tag_or_name(text: &str) -> Result<NonZeroU16, String> {
+fn tag_or_name(text: &str) -> Result<NonZeroU16, &'static str> {
     let digits = text.trim_start_matches('+').trim_start_matches("0x");
     if digits.bytes().all(|byte| byte.is_ascii_hexdigit()) { cluster(text) } else { Ok(tag_of(text)) }
 }
 
-pub(super) fn standby_timeout(text: &str) -> Result<Duration, String> {
-    let least = Claimed::STANDBY_TIMEOUT_MIN;
-    let timeout = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    let timeout = timeout.filter(|timeout| *timeout >= least);
-    timeout.ok_or_else(|| format!("not a number of seconds of at least {}", least.as_secs_f64()))
-}
-
-/// A random number that distinguishes this run of a node from its earlier ones.
-pub(in super::super) fn incarnation() -> Result<u32, Failure> {
-    getrandom::u32().map_err(|error| Failure::local(format!("cannot get random bytes: {error}")))
+pub(super) fn standby_timeout(text: &str) -> Result<Duration, &'static str> {
+    let timeout = seconds(text).filter(|timeout| *timeout >= Claimed::STANDBY_TIMEOUT_MIN);
+    timeout.ok_or("not a number of seconds of at least 0.25")
 }
 
 /// Completes on SIGINT or SIGTERM.
@@ -257,15 +251,14 @@ impl Arguments {
     }
 
     async fn config(&self) -> Result<ClaimedConfig, Failure> {
-        let claimant = Claimant { cluster: self.cluster, node: self.node };
-        let (mut lun, node) =
-            self.connection.login().claimed_lun(&self.url, self.patience(), claimant).await?;
-        lun.portals.extend_from_slice(&self.portals);
         let mode = match self.mode {
             ModeArgument::Exclusive => Mode::Exclusive { fence_reads: true },
             ModeArgument::OpenReads => Mode::Exclusive { fence_reads: false },
-            ModeArgument::Shared => Mode::Shared { incarnation: incarnation()? },
+            ModeArgument::Shared => Mode::Shared { incarnation: getrandom::u32()? },
         };
-        Ok(ClaimedConfig { early: self.early, ..ClaimedConfig::new(lun, self.cluster, node, mode) })
+        let claimant = Claimant { cluster: self.cluster, node: self.node, mode };
+        let mut config = self.connection.login().claimed_lun(&self.url, self.patience(), claimant).await?;
+        config.lun.portals.extend_from_slice(&self.portals);
+        Ok(ClaimedConfig { early: self.early, ..config })
     }
 }

@@ -23,18 +23,14 @@ pub(super) struct Device {
 /// Checks for common mistakes with `--device`. Call it before claiming the LUN, so that a mistake is found
 /// before another node is fenced.
 pub(super) fn check(link: &Path) -> Result<(), Failure> {
-    local::check(link).map_err(|error| failure(link, error))
-}
-
-fn failure(link: &Path, what: impl std::fmt::Display) -> Failure {
-    Failure::local(format!("{}: {what}", link.display()))
+    local::check(link).map_err(|error| Failure::at(link, error))
 }
 
 impl Device {
     /// Returns when the device is ready. The device fails its I/O if this process does not respond for
     /// `silence` seconds.
     pub(super) async fn attach(link: &Path, socket: &Path, silence: u64) -> Result<Self, Failure> {
-        let link = std::path::absolute(link).map_err(|error| failure(link, error))?;
+        let link = std::path::absolute(link).map_err(|error| Failure::at(link, error))?;
         let mut device = Self { link, socket: socket.to_owned(), process: None, aborting: None };
         device.process = Some(device.helper("run", &["--timeout", &silence.to_string()])?);
         let link = device.link.clone();
@@ -48,7 +44,7 @@ impl Device {
             () = ready => Ok(device),
             _ = device.failed() => {
                 drop(device.detach().await);
-                Err(failure(&link, "the block device could not be set up"))
+                Err(Failure::at(&link, "the block device could not be set up"))
             }
         }
     }
@@ -63,7 +59,7 @@ impl Device {
         let Some(process) = &mut self.process else { return std::future::pending().await };
         drop((&mut process.exit).await);
         self.abort();
-        failure(&self.link, "the block device has failed")
+        Failure::at(&self.link, "the block device has failed")
     }
 
     /// Fails all pending and later I/O.
@@ -86,7 +82,7 @@ impl Device {
             self.process = None;
             Ok(())
         } else {
-            Err(failure(&self.link, "the block device was not detached cleanly"))
+            Err(Failure::at(&self.link, "the block device was not detached cleanly"))
         }
     }
 
@@ -94,7 +90,7 @@ impl Device {
         let mut command = own_program("device");
         // Use a separate process group, so that Ctrl-C does not end the helper before the flush.
         command.arg(action).arg(&self.link).args(flags).env("NBD_SOCKET", &self.socket).process_group(0);
-        let mut child = children::spawn(&mut command).map_err(|error| failure(&self.link, error))?;
+        let mut child = children::spawn(&mut command).map_err(|error| Failure::at(&self.link, error))?;
         let group = Pid::from_child(&child);
         Ok(Helper { group, exit: spawn_blocking(move || child.wait().is_ok_and(|status| status.success())) })
     }

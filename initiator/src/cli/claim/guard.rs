@@ -124,8 +124,7 @@ fn export(arguments: &Arguments, lun: &Claimed) -> Result<(Place, Server), Failu
         read_only: geometry.read_only,
         device: Arc::new(lun.clone()),
     };
-    let server = Server::new(socket, export).map_err(|error| Failure::local(error.to_string()))?;
-    Ok((place, server))
+    Ok((place, Server::new(socket, export)?))
 }
 
 /// Builds the error for a failure to park (give up) the claim, which leaves the LUN reserved for this node.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-pub(super) use arguments::{Arguments, CLUSTER, cluster, incarnation, node};
+pub(super) use arguments::{Arguments, CLUSTER, cluster, node};
 
 use super::failure::{Exit, Failure};
 use super::signals::Signals;

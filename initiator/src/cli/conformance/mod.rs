@@ -78,7 +78,7 @@ struct Listed<'a> {
     steps: Option<String>,
 }
 
-fn heading(text: &str) -> Result<(String, PathBuf), String> {
+fn heading(text: &str) -> Result<(String, PathBuf), &'static str> {
     let (heading, file) = text.split_once('=').ok_or("not of the form HEADING=FILE")?;
     Ok((heading.to_owned(), file.into()))
 }
@@ -146,8 +146,7 @@ impl Reservations {
 
     fn settings(&self, url: &Url) -> Result<Settings, Failure> {
         let mut seed = [0; 3];
-        getrandom::fill(&mut seed)
-            .map_err(|error| Failure::local(format!("cannot get random bytes: {error}")))?;
+        getrandom::fill(&mut seed)?;
         let portal =
             |url: &Url| Portal { address: url.portal.clone(), target: url.target.clone(), lun: url.lun };
         let login = self.connection.login().for_url(url);

@@ -43,10 +43,9 @@ pub(super) fn print(reports: &[(String, PathBuf)]) -> Result<(), Failure> {
 }
 
 fn load(heading: &str, path: &Path) -> Result<Column, Failure> {
-    let wrong = |error: &dyn std::fmt::Display| Failure::local(format!("{}: {error}", path.display()));
-    let bytes = fs::read(path).map_err(|error| wrong(&error))?;
-    let text = lunkeep_common::config::encoding::decode(&bytes).map_err(|error| wrong(&error))?;
-    let saved = serde_json::from_str(&text).map_err(|error| wrong(&error))?;
+    let bytes = fs::read(path).map_err(|error| Failure::at(path, error))?;
+    let text = lunkeep_common::config::encoding::decode(&bytes).map_err(|error| Failure::at(path, error))?;
+    let saved = serde_json::from_str(&text).map_err(|error| Failure::at(path, error))?;
     Ok(Column { heading: heading.to_owned(), saved })
 }
 

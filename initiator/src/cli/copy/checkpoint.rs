@@ -69,13 +69,10 @@ impl Checkpoint {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(Self { path: path.to_owned(), state });
             }
-            Err(error) => return Err(Failure::local(format!("{}: {error}", path.display()))),
+            Err(error) => return Err(Failure::at(path, error)),
         };
         let found: State = serde_json::from_str(&text).map_err(|error| {
-            Failure::local(format!(
-                "{}: not a valid copy checkpoint: {error}; delete it to start over",
-                path.display()
-            ))
+            Failure::at(path, format_args!("not a valid copy checkpoint: {error}; delete it to start over"))
         })?;
         let expected = State { flushed: found.flushed, ..state };
         if found != expected || found.flushed > found.length {
@@ -104,13 +101,12 @@ impl Checkpoint {
             text.push(b'\n');
             stable_file::replace(&self.path, &text)
         };
-        write().map_err(|error| Failure::local(format!("{}: {error}", self.path.display())))
+        write().map_err(|error| Failure::at(&self.path, error))
     }
 
     /// Deletes the checkpoint file.
     pub(super) fn remove(self) -> Result<(), Failure> {
-        stable_file::remove(&self.path)
-            .map_err(|error| Failure::local(format!("{}: {error}", self.path.display())))
+        stable_file::remove(&self.path).map_err(|error| Failure::at(&self.path, error))
     }
 }
 

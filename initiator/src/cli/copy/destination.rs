@@ -40,10 +40,7 @@ impl DestinationFile {
         checkpoint: Option<&Path>,
     ) -> Result<Self, Failure> {
         if path.exists() && !path.is_file() {
-            return Err(Failure::local(format!(
-                "{}: not a regular file; use `read -o` for a pipe or a device",
-                path.display()
-            )));
+            return Err(Failure::at(path, "not a regular file; use `read -o` for a pipe or a device"));
         }
         file::refuse_image_name(path)?;
         let is_resumed = checkpoint.is_some_and(Path::exists);
@@ -66,14 +63,11 @@ impl DestinationFile {
                 io::Error::other("the incomplete copy is gone; delete the checkpoint to start over")
             })
         };
-        let output = open().map_err(|error| failed(path, &error))?;
+        let output = open().map_err(|error| Failure::at(path, error))?;
         let (identity, metadata) = identity(path, output.file())?;
         let old_len = metadata.len();
         if old_len > 0 && !is_in_place && !is_resumed {
-            return Err(failed(
-                path,
-                &io::Error::other("an open file cannot be replaced; give its name instead"),
-            ));
+            return Err(Failure::at(path, "an open file cannot be replaced; give its name instead"));
         }
         let len = if is_resumed { old_len } else { old_len.max(end) };
         let checkpoint = checkpoint.map(Path::to_owned);
@@ -92,7 +86,7 @@ impl DestinationFile {
     }
 
     pub(super) fn device(&self) -> Result<Arc<dyn BlockDevice>, Failure> {
-        let file = self.output.file().try_clone().map_err(|error| failed(&self.path, &error))?;
+        let file = self.output.file().try_clone().map_err(|error| Failure::at(&self.path, error))?;
         Ok(Arc::new(FileDevice::new(file, self.len, false, self.identity.clone())))
     }
 
@@ -104,7 +98,7 @@ impl DestinationFile {
     /// Extends the file for the copy.
     pub(super) fn begin(&mut self) -> Result<(), Failure> {
         self.is_incomplete = true;
-        self.output.file().set_len(self.len).map_err(|error| failed(&self.path, &error))
+        self.output.file().set_len(self.len).map_err(|error| Failure::at(&self.path, error))
     }
 
     /// Adds to the `failure` of the copy what has become of the file.
@@ -120,7 +114,7 @@ impl DestinationFile {
     /// Puts the complete copy in the place of the previous file.
     pub(super) fn commit(&mut self) -> Result<(), Failure> {
         self.is_incomplete = false;
-        self.output.commit().map_err(|error| failed(&self.path, &error))
+        self.output.commit().map_err(|error| Failure::at(&self.path, error))
     }
 }
 
@@ -133,8 +127,4 @@ impl Drop for DestinationFile {
             drop(self.output.file().set_len(self.old_len));
         }
     }
-}
-
-fn failed(path: &Path, error: &io::Error) -> Failure {
-    Failure::local(format!("{}: {error}", path.display()))
 }

@@ -26,7 +26,7 @@ use super::device::ContentWatch;
 use super::device::{self, Opened, PathArguments};
 use super::failure::{Exit, Failure};
 use super::url::{self, Url};
-use super::{output, size};
+use super::{argument, output, size};
 use crate::block::io::is_restart;
 use crate::block::{BlockDevice, Cause, Event, Io, IoError};
 use crate::cli::argument::RedactingParser;
@@ -51,7 +51,7 @@ pub(super) struct Arguments {
     #[arg(value_name = "DESTINATION", value_parser = RedactingParser(location), required_unless_present = "to", conflicts_with = "to")]
     destination: Option<Location>,
     /// Copy to this LUN of the source's target instead of DESTINATION.
-    #[arg(long, value_name = "LUN", value_parser = |text: &str| url::lun(text).ok_or("not a number from 0 to 65535"))]
+    #[arg(long, value_name = "LUN", value_parser = argument::lun)]
     to: Option<Lun>,
     /// First byte to copy, a multiple of both block sizes; K, M, G and T are powers of 1024.
     #[arg(long, default_value = "0", value_name = "BYTES", value_parser = size::parse)]
@@ -119,9 +119,9 @@ enum Location {
 }
 
 /// Parses a URL or a file name. Text that looks like a malformed URL is rejected.
-fn location(text: &str) -> Result<Location, String> {
+fn location(text: &str) -> Result<Location, Box<dyn std::error::Error>> {
     if text.starts_with("iscsi://") {
-        return url::parse(text).map(Location::Lun);
+        return Ok(Location::Lun(url::parse(text)?));
     }
     if text.is_empty() || ["iscsi:", "iser://"].iter().any(|scheme| text.starts_with(scheme)) {
         return Err("not a file or an iscsi:// URL".into());
@@ -285,9 +285,9 @@ fn check(ends: &Ends, part: Part) -> Result<(), Failure> {
 
 /// Identifies a file by device and inode, which do not change when it is written.
 fn identity(path: &Path, file: &File) -> Result<(String, std::fs::Metadata), Failure> {
-    let metadata = file.metadata().map_err(|error| Failure::local(format!("{}: {error}", path.display())))?;
+    let metadata = file.metadata().map_err(|error| Failure::at(path, error))?;
     if !metadata.is_file() {
-        return Err(Failure::local(format!("{}: not a regular file", path.display())));
+        return Err(Failure::at(path, "not a regular file"));
     }
     Ok((format!("file.{:x}.{:x}", metadata.dev(), metadata.ino()), metadata))
 }
@@ -311,16 +311,12 @@ async fn prepare_offload(
     destination: &Endpoint,
 ) -> Result<Option<Offload>, Failure> {
     let always = arguments.offload == When::Always;
-    let (Endpoint::Lun(from), Endpoint::Lun(to)) = (source, destination) else {
-        let why = "--offload always needs two LUNs of one target";
-        return if always { Err(Failure::usage(why)) } else { Ok(None) };
+    let (from, to) = match (source, destination) {
+        _ if arguments.offload == When::Never => return Ok(None),
+        (Endpoint::Lun(from), Endpoint::Lun(to)) if from.target() == to.target() => (from, to),
+        _ if always => return Err(Failure::usage("--offload always needs two LUNs of one target")),
+        _ => return Ok(None),
     };
-    if arguments.offload == When::Never || (!always && from.target() != to.target()) {
-        return Ok(None);
-    }
-    if from.target() != to.target() {
-        return Err(Failure::usage("--offload always needs two LUNs of one target"));
-    }
     let block_len = |opened: &Opened| opened.device.geometry().block_len;
     let prepared = Offload::prepare((from.lun()?, block_len(from)), (to.lun()?, block_len(to))).await;
     match prepared {

@@ -34,14 +34,14 @@ impl Fingerprint {
 
 impl SourceFile {
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
-        let file = File::open(path).map_err(|error| failed(path, error))?;
+        let file = File::open(path).map_err(|error| Failure::at(path, error))?;
         file::refuse_image(path, &file)?;
         let fingerprint = Fingerprint::of(path, &file)?;
         Ok(Self { path: path.to_owned(), file, fingerprint })
     }
 
     pub(super) fn device(&self) -> Result<Arc<dyn BlockDevice>, Failure> {
-        let file = self.file.try_clone().map_err(|error| failed(&self.path, error))?;
+        let file = self.file.try_clone().map_err(|error| Failure::at(&self.path, error))?;
         let Fingerprint { identity, len } = self.fingerprint.clone();
         Ok(Arc::new(FileDevice::new(file, len, true, identity)))
     }
@@ -51,12 +51,8 @@ impl SourceFile {
         if Fingerprint::of(&self.path, &self.file)? == self.fingerprint {
             return Ok(());
         }
-        Err(failed(&self.path, "it was modified during the copy, so the copy may be inconsistent"))
+        Err(Failure::at(&self.path, "it was modified during the copy, so the copy may be inconsistent"))
     }
-}
-
-fn failed(path: &Path, error: impl std::fmt::Display) -> Failure {
-    Failure::local(format!("{}: {error}", path.display()))
 }
 
 #[cfg(test)]

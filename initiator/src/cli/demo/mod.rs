@@ -25,7 +25,10 @@ const SIZE: u64 = 16 << 20;
 /// Block size in bytes.
 const BLOCK_LEN: usize = 512;
 /// Writes that an owner completes before the next fault.
-const WRITES: u32 = 100;
+const WRITES: u64 = 100;
+/// Microseconds in which the standbys see enough heartbeats to know that the owner is connected. Before that,
+/// they allow it two more seconds.
+const SETTLING: u64 = 500_000;
 /// Timeout for any output from the nodes.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -124,9 +127,17 @@ impl<'a> Cluster<'a> {
 
     /// Injects a fault into the owner and waits for its successor's first write.
     async fn take_over(&mut self, owner: u8, fault: Fault) -> Result<Takeover, Failure> {
-        let mut writes = 0;
-        while writes < WRITES || self.nodes.iter().any(|node| node.number != owner && !node.stands_by) {
-            writes += self.wait(|node, line| Some(u32::from(node == owner && line.what == "wrote"))).await?;
+        while self.nodes.iter().any(|node| node.number != owner && !node.stands_by) {
+            self.next_line().await?;
+        }
+        let settled = now() + SETTLING;
+        let enough = self.acknowledged + WRITES;
+        while now() < settled || self.acknowledged < enough {
+            if self.next_line().await?.is_some_and(|(_, line)| line.what == "owns") {
+                return Err(Failure::local(format!(
+                    "node {owner} stalled and was replaced; try again on a less busy machine"
+                )));
+            }
         }
         let begun = now();
         self.signal(
@@ -137,13 +148,7 @@ impl<'a> Cluster<'a> {
                 Fault::Asked => Signal::TERM,
             },
         );
-        let mut noticed = [begun; 4];
         let won = |node: u8, line: &Line| {
-            if line.what == "notices"
-                && let Some(noticed) = noticed.get_mut(usize::from(node))
-            {
-                *noticed = line.at;
-            }
             let steps = |line: &Line| line.rest.iter().skip(1).filter_map(|step| show::step(step)).collect();
             (line.what == "owns").then(|| (node, line.at, line.number(0).unwrap_or(0), steps(line)))
         };
@@ -161,8 +166,7 @@ impl<'a> Cluster<'a> {
         if let Some(node) = self.nodes.iter_mut().find(|node| node.number == owner) {
             *node = again;
         }
-        let noticed = noticed.get(usize::from(to)).copied().unwrap_or(begun);
-        Ok(Takeover::new(fault, owner, to, epoch, [begun, noticed, owned, wrote], steps))
+        Ok(Takeover::new(fault, owner, to, epoch, [begun, owned, wrote], steps))
     }
 
     fn signal(&self, number: u8, signal: Signal) {
@@ -192,7 +196,7 @@ impl<'a> Cluster<'a> {
         };
         match line.what.as_str() {
             "stands_by" => of.into_iter().for_each(|known| known.stands_by = true),
-            "owns" | "notices" => of.into_iter().for_each(|known| known.stands_by = false),
+            "owns" => of.into_iter().for_each(|known| known.stands_by = false),
             "wrote" => self.acknowledge(&line),
             _ => {}
         }
@@ -214,7 +218,7 @@ impl<'a> Cluster<'a> {
     /// later one.
     fn check(&self) -> Result<(), Failure> {
         let image = std::fs::read(self.disk);
-        let image = image.map_err(|error| Failure::local(format!("{}: {error}", self.disk.display())))?;
+        let image = image.map_err(|error| Failure::at(self.disk, error))?;
         for (number, (block, &newest)) in image.chunks(BLOCK_LEN).zip(&self.newest).enumerate() {
             let word = |at: usize| {
                 block.get(at..at + 4).and_then(|word| word.try_into().ok()).map_or(0, u32::from_be_bytes)

@@ -40,15 +40,14 @@ pub(super) struct Process(Child);
 
 impl Process {
     fn start(program: &Path, arguments: &[&OsStr]) -> Result<(Self, ChildStdout), Failure> {
-        let failed = |error: String| Failure::local(format!("{}: {error}", program.display()));
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
         if std::env::var_os("LUNKEEP_LOG").is_none() {
             // Log only errors, because session and reservation messages would clutter the demo's output.
             command.env("LUNKEEP_LOG", "error");
         }
-        let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
-        let out = child.stdout.take().ok_or_else(|| failed("it has no output".into()))?;
+        let mut child = command.spawn().map_err(|error| Failure::at(program, error))?;
+        let out = child.stdout.take().ok_or_else(|| Failure::at(program, "it has no output"))?;
         Ok((Self(child), out))
     }
 
@@ -98,11 +97,8 @@ impl Process {
     }
 
     pub(super) fn signal(&self, signal: Signal) {
-        if let Some(id) = i32::try_from(self.0.id()).ok().and_then(Pid::from_raw) {
-            // This fails only if the child has exited. It has not been reaped, so its PID cannot have been
-            // reused.
-            let _ = kill_process(id, signal);
-        }
+        // This fails only if the child has exited. It has not been reaped, so its PID cannot have been reused.
+        let _ = kill_process(Pid::from_child(&self.0), signal);
     }
 }
 
@@ -119,10 +115,9 @@ pub(super) fn target_program(named: Option<&Path>) -> Result<PathBuf, Failure> {
     if let Some(named) = named {
         return Ok(named.to_owned());
     }
-    let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.join(NAME)));
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = beside.into_iter().chain(std::env::split_paths(&path).map(|dir| dir.join(NAME)));
-    found.into_iter().find(|file| file.is_file()).ok_or_else(|| {
+    let beside =
+        std::env::current_exe().ok().map(|own| own.with_file_name(NAME)).filter(|file| file.is_file());
+    beside.or_else(|| which::which(NAME).ok()).ok_or_else(|| {
         Failure::usage(format!("{NAME} is neither next to this program nor in PATH; use --target-program"))
     })
 }

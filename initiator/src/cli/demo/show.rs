@@ -46,13 +46,12 @@ struct Step {
 }
 
 /// The steps of a takeover, in order, with their descriptions.
-const STEPS: [(&str, &str); 8] = [
+const STEPS: [(&str, &str); 7] = [
     ("detect", "another node sees that the owner has stopped"),
     ("look", "read the current holder and its key"),
     ("register", "with the key of the next epoch"),
     ("fence", "PREEMPT AND ABORT, LOGICAL UNIT RESET"),
     ("record", "the epoch is written to the disk"),
-    ("wait", "between commands"),
     ("write", "the first write is acknowledged"),
     ("total", ""),
 ];
@@ -74,23 +73,22 @@ pub(super) fn step(text: &str) -> Option<(&'static str, u64)> {
 }
 
 impl Takeover {
-    /// Builds a takeover's timeline. `times` holds the timestamps of the fault, its detection, the new claim
-    /// and the first write, in microseconds.
+    /// Builds a takeover's timeline. `times` holds the timestamps of the fault, the new claim and the first
+    /// write, in microseconds.
     pub(super) fn new(
         fault: Fault,
         from: u8,
         to: u8,
         epoch: u32,
-        times: [u64; 4],
+        times: [u64; 3],
         commands: Vec<(&'static str, u64)>,
     ) -> Self {
-        let [begun, noticed, owned, wrote] = times;
+        let [begun, owned, wrote] = times;
         let sum = |name| commands.iter().filter(|(of, _)| *of == name).map(|(_, took)| took).sum::<u64>();
         let all: u64 = commands.iter().map(|(_, took)| took).sum();
         let steps = STEPS.map(|(step, _)| {
             let microseconds = match step {
-                "detect" => noticed.saturating_sub(begun),
-                "wait" => owned.saturating_sub(noticed).saturating_sub(all),
+                "detect" => owned.saturating_sub(begun).saturating_sub(all),
                 "write" => wrote.saturating_sub(owned),
                 "total" => wrote.saturating_sub(begun),
                 command => sum(command),
@@ -210,7 +208,7 @@ mod tests {
     fn timeline_steps_sum_to_total() {
         let commands = ["look=200", "register=100", "fence=300", "fence=100", "record=900", "other=5"];
         let commands = commands.into_iter().filter_map(step).collect();
-        let takeover = Takeover::new(Fault::Killed, 1, 2, 7, [1000, 1400, 3400, 3900], commands);
+        let takeover = Takeover::new(Fault::Killed, 1, 2, 7, [1000, 3400, 3900], commands);
         let [parts @ .., total] = &takeover.steps[..] else { panic!("no steps") };
         assert_eq!(
             (parts.iter().map(|step| step.microseconds).sum::<u64>(), total.microseconds),

@@ -12,7 +12,7 @@ use clap::Args;
 use lunkeep_common::text::TargetAddress;
 use tokio::time::timeout;
 
-use super::claim::{self, incarnation};
+use super::claim;
 use super::connection::ConnectionArguments;
 use super::failure::{Exit, Failure};
 use super::job::{Job, JobArguments, Limits, Outcome, unconfirmed};
@@ -23,7 +23,7 @@ use super::url::{self, Url};
 use crate::api::login;
 use crate::block::{BlockDevice, Io};
 use crate::cli::argument::RedactingParser;
-use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
+use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, DiskLayout};
 use crate::cluster::claim::{Failure as ClaimFailure, Holder, Mode as ClaimMode};
 use crate::cluster::keys::{EvictionProof, Evidence, NodeId};
 use crate::cluster::lock::driver::{AcquireError, Lock, LockLun, LockSpace, Locks, LocksConfig};
@@ -48,7 +48,7 @@ pub(super) struct Arguments {
     #[arg(value_parser = RedactingParser(url::parse))]
     url: Url,
     /// Lock name: any name that all users of the LUN agree on, such as a file name.
-    #[arg(value_name = "NAME", value_parser = resource, required_unless_present = "list")]
+    #[arg(value_name = "NAME", value_parser = |text: &str| Resource::new(text), required_unless_present = "list")]
     name: Option<Resource>,
     /// Take a shared lock instead of an exclusive one.
     #[arg(long)]
@@ -93,15 +93,11 @@ pub(super) struct Arguments {
     command: Vec<OsString>,
 }
 
-fn resource(text: &str) -> Result<Resource, String> {
-    Resource::new(text).map_err(|error| error.to_string())
-}
-
-fn span(text: &str) -> Result<Span, String> {
+fn span(text: &str) -> Result<Span, &'static str> {
     let parts = text.split_once('-').and_then(|(a, b)| Some((a.parse().ok()?, b.parse().ok()?)));
     parts
         .and_then(|(start, end)| Span::new(start, end))
-        .ok_or_else(|| "expected two ascending numbers, such as 0-4096".into())
+        .ok_or("expected two ascending numbers, such as 0-4096")
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -167,8 +163,10 @@ impl Arguments {
         incarnation: u32,
         layout: DiskLayout,
     ) -> Result<Claimed, Failure> {
-        let claimant = login::Claimant { cluster: self.cluster, node: self.node };
-        let (mut lun, node) = self.connection.login().claim_session(url, slot, claimant).await?;
+        let mode = ClaimMode::Shared { incarnation };
+        let claimant = login::Claimant { cluster: self.cluster, node: self.node, mode };
+        let mut config = self.connection.login().claim_session(url, slot, claimant).await?;
+        let lun = &mut config.lun;
         // Send a NOP-Out ping after only one second without traffic. A healthy session is rarely idle that
         // long, because a lock holder polls the target several times a second.
         lun.engine.timing.silence = Duration::from_secs(1);
@@ -182,7 +180,6 @@ impl Arguments {
         if url.target == self.url.target {
             lun.portals.extend(self.portals.iter().cloned());
         }
-        let config = ClaimedConfig::new(lun, self.cluster, node, ClaimMode::Shared { incarnation });
         let mut options = ClaimOptions::default();
         options.layout = layout;
         Ok(Claimed::open_with(config, options).await?)
@@ -192,7 +189,7 @@ impl Arguments {
 /// Claims the data LUN, and the `--lock-lun` if given, in shared mode. Checks first that the LUNs can be used
 /// for locking, because a claim blocks the writes of other initiators.
 async fn join(arguments: &Arguments) -> Result<(Claimed, Option<Claimed>, Arc<dyn LockSpace>), Failure> {
-    let incarnation = incarnation()?;
+    let incarnation = getrandom::u32()?;
     let Some(url) = &arguments.lock_lun else {
         let data = arguments.open(&arguments.url, 0, incarnation, DiskLayout::Auto).await?;
         share_for_locks(&data).await?;
@@ -302,7 +299,7 @@ async fn hold(
         read_only: arguments.shared || claimed.geometry().read_only,
         device: Arc::new(claimed.clone()),
     };
-    let server = Server::new(socket, export).map_err(|error| Failure::local(error.to_string()))?;
+    let server = Server::new(socket, export)?;
     let (end, writes_lost, serving) = (server.end(), server.writes_lost(), tasks::spawn(server.run()));
     let mut variables = place.variables("");
     variables.push(("LUNKEEP_LOCK", name.to_string().into()));

@@ -18,8 +18,8 @@ use crate::iscsi::commands::{
     CommandError, PersistentReadFullStatus, PersistentReadKeys, PersistentReadReservation,
     PersistentReportCapabilities, PersistentReserveOut,
 };
+use crate::iscsi::engine::Error;
 use crate::iscsi::engine::retry::until_processed;
-use crate::iscsi::engine::{Error, LunHandle};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -80,7 +80,7 @@ struct Register {
     #[arg(long)]
     all_target_ports: bool,
     /// Also register this initiator port (SPEC_I_PT); may be repeated.
-    #[arg(long = "also-port", value_name = "NAME,i,0xISID", value_parser = values::transport_id, conflicts_with = "ignore")]
+    #[arg(long = "also-port", value_name = "NAME,i,0xISID", value_parser = TransportId::from_text, conflicts_with = "ignore")]
     also: Vec<TransportId>,
 }
 
@@ -144,7 +144,7 @@ struct Move {
     #[arg(long, value_name = "HEX", value_parser = values::key)]
     new_key: Key,
     /// The initiator port to move the reservation to.
-    #[arg(long, value_name = "NAME,i,0xISID", value_parser = values::transport_id)]
+    #[arg(long, value_name = "NAME,i,0xISID", value_parser = TransportId::from_text)]
     to: TransportId,
     /// RELATIVE TARGET PORT IDENTIFIER of the target port that the new holder uses; see `pr status`.
     #[arg(long, value_name = "N")]
@@ -218,9 +218,7 @@ impl Action {
             }),
         })
     }
-}
 
-impl Action {
     /// Adds advice to a REGISTER conflict, which means that `--old-key` does not match the current key (SPC-4
     /// §5.13.7). An unregistered initiator's key is zero.
     fn explain(&self, error: Error) -> Failure {
@@ -259,10 +257,6 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
             print::status(json, &keys, held, full.as_ref(), capabilities.as_ref());
         }
     }
-    logout(lun).await
-}
-
-async fn logout(lun: LunHandle) -> Result<(), Failure> {
     Ok(lun.session().clone().logout().await?)
 }
 

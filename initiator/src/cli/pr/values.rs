@@ -1,6 +1,6 @@
-//! Parsers for reservation keys, types and initiator ports.
+//! Parsers for reservation keys and types.
 
-use lunkeep_common::scsi::persistent::{Key, ReservationType, TransportId};
+use lunkeep_common::scsi::persistent::{Key, ReservationType};
 
 /// Each reservation type with its long and short name.
 pub(super) const TYPES: [(ReservationType, &str, &str); 6] = [
@@ -21,36 +21,29 @@ pub(super) fn type_name(kind: ReservationType) -> &'static str {
     TYPES.iter().find(|(known, ..)| *known == kind).map_or("unknown", |(_, name, _)| name)
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown reservation type; valid types are {}", TYPES.map(|(kind, name, _)| format!("{} {name}", kind as u8)).join(", "))]
+pub(super) struct UnknownType;
+
 /// Parses a reservation type by number or name.
-pub(super) fn kind(text: &str) -> Result<ReservationType, String> {
-    TYPES
-        .iter()
-        .find(|(kind, name, short)| text == *name || text == *short || text == (*kind as u8).to_string())
-        .map(|(kind, ..)| *kind)
-        .ok_or_else(|| {
-            let names: Vec<String> =
-                TYPES.iter().map(|(kind, name, _)| format!("{} {name}", *kind as u8)).collect();
-            format!("unknown reservation type; valid types are {}", names.join(", "))
-        })
+pub(super) fn kind(text: &str) -> Result<ReservationType, UnknownType> {
+    let found = TYPES
+        .into_iter()
+        .find(|&(kind, name, short)| [name, short, &(kind as u8).to_string()].contains(&text));
+    found.map(|(kind, ..)| kind).ok_or(UnknownType)
 }
 
 /// Parses a key: up to 16 hexadecimal digits, with or without `0x`.
-pub(in super::super) fn key(text: &str) -> Result<Key, String> {
+pub(in super::super) fn key(text: &str) -> Result<Key, &'static str> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
-    if digits.is_empty() || digits.len() > 16 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err("a key is 1 to 16 hexadecimal digits, with or without 0x".into());
-    }
-    u64::from_str_radix(digits, 16).map(Key).map_err(|error| error.to_string())
-}
-
-/// Parses an initiator name, optionally followed by `,i,0x` and a 12-digit hexadecimal ISID (RFC 7143
-/// §4.4.3).
-pub(super) fn transport_id(text: &str) -> Result<TransportId, String> {
-    TransportId::from_text(text).map_err(|error| error.to_string())
+    let key = u64::from_str_radix(digits, 16).ok().filter(|_| digits.len() <= 16 && !digits.starts_with('+'));
+    key.map(Key).ok_or("a key is 1 to 16 hexadecimal digits, with or without 0x")
 }
 
 #[cfg(test)]
 mod tests {
+    use lunkeep_common::scsi::persistent::TransportId;
+
     use super::*;
 
     #[test]
@@ -62,7 +55,10 @@ mod tests {
             assert!(TYPE_HELP.contains(&format!("{} {name} ({short})", expected as u8)));
         }
         for text in ["0", "2", "9", "WE", ""] {
-            assert!(kind(text).unwrap_err().contains("5 write-exclusive-registrants-only"), "{text}");
+            assert!(
+                kind(text).unwrap_err().to_string().contains("5 write-exclusive-registrants-only"),
+                "{text}"
+            );
         }
     }
 
@@ -78,10 +74,12 @@ mod tests {
     #[test]
     fn initiator_ports_round_trip() {
         let text = "iqn.2026-11.org:a,i,0x80000000001f";
-        let TransportId::Port(port) = transport_id(text).unwrap() else { panic!("ISID not parsed") };
+        let TransportId::Port(port) = TransportId::from_text(text).unwrap() else {
+            panic!("ISID not parsed")
+        };
         assert_eq!(port.to_string(), text);
-        assert!(matches!(transport_id("iqn.2026-11.org:a"), Ok(TransportId::Device(_))));
-        assert!(transport_id("iqn.2026-11.org:a,i,0x80").is_err());
-        assert!(transport_id("").is_err());
+        assert!(matches!(TransportId::from_text("iqn.2026-11.org:a"), Ok(TransportId::Device(_))));
+        assert!(TransportId::from_text("iqn.2026-11.org:a,i,0x80").is_err());
+        assert!(TransportId::from_text("").is_err());
     }
 }

@@ -31,7 +31,7 @@ pub(super) enum Message {
 /// The result of a background task.
 enum Done {
     Answer(PathId, RequestId, Result<Bytes, IoError>),
-    Opened(PathId, Option<PortalGroupTag>, Result<Lun, String>),
+    Opened(PathId, Option<PortalGroupTag>, Result<Lun, PathError>),
     Access(PathId, Access),
 }
 
@@ -286,8 +286,8 @@ impl Driver {
                 }
                 match opened {
                     Ok(lun) => self.adopt_late(path, lun),
-                    Err(reason) => {
-                        self.set_reason(path, Some(reason));
+                    Err(error) => {
+                        self.set_reason(path, Some(error.to_string()));
                         self.open_later(path);
                     }
                 }
@@ -359,7 +359,7 @@ impl Driver {
             };
             config.portals = portals_at(&place, group, &portals);
             let opened = open_path(config, &port, &ours, settings).await;
-            Done::Opened(path, group, opened.map_err(|trouble| trouble.to_string()))
+            Done::Opened(path, group, opened)
         });
     }
 

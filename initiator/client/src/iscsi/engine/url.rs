@@ -36,7 +36,8 @@ impl Url {
 /// # Errors
 /// Fails if the URL is malformed or has arguments. The message never contains the password.
 pub fn parse(text: &str) -> Result<Url, String> {
-    let url::Url { user, password, portal, target, lun, arguments } = url::parse(text)?;
+    let url::Url { user, password, portal, target, lun, arguments } =
+        url::parse(text).map_err(|error| error.to_string())?;
     if arguments != Arguments::default() {
         return Err("arguments after a ? are not supported here".into());
     }

@@ -10,7 +10,7 @@ use lunkeep_common::claim_format::ClaimSupport;
 use super::occupied::examine;
 use super::wire::{self, RecordPlace};
 use crate::block::{BlockDevice as _, Lun};
-use crate::cluster::claim::{Answer, Basis, ClaimRecord, Command, KeyFlags, Layout, RecordSite};
+use crate::cluster::claim::{Answer, Basis, ClaimRecord, Command, KeyFlags, Layout, LayoutError, RecordSite};
 use crate::iscsi::commands::{
     CommandError, Read, ReadCapacity10, ReadCapacity16, SynchronizeCache, VitalProductData,
 };
@@ -91,7 +91,7 @@ impl Metadata {
 
     /// Reads the current capacity to locate the LUN's last MiB. The size from login may be stale, and using
     /// it could place the claim record in user data.
-    async fn last_mib(&self) -> Result<Result<Layout, String>, Error> {
+    async fn last_mib(&self) -> Result<Result<Layout, LayoutError>, Error> {
         let capacity = match self.lun.run(&ReadCapacity16).await {
             Err(Error::Command { error, .. }) if is_missing(&error) => self.lun.run(&ReadCapacity10).await?,
             capacity => capacity?,
@@ -100,7 +100,7 @@ impl Metadata {
         if self.lun.geometry().size != blocks.saturating_mul(capacity.block_len.into()) {
             self.lun.refresh().await;
         }
-        Ok(Layout::new(blocks, capacity.block_len).map_err(|error| error.to_string()))
+        Ok(Layout::new(blocks, capacity.block_len))
     }
 
     /// Runs [`Command::ReadRecord`]. Returns the copy of the claim record with the highest epoch.
@@ -122,7 +122,7 @@ impl Metadata {
             (RecordSite::LastMib(_), _) if marked_whole => {
                 return Ok(Answer::Occupied { by: "the LUN was last claimed as a whole disk".into() });
             }
-            (RecordSite::LastMib(_), Err(by)) => return Ok(Answer::Occupied { by }),
+            (RecordSite::LastMib(_), Err(error)) => return Ok(Answer::Occupied { by: error.to_string() }),
             (RecordSite::LastMib(basis), Ok(layout)) => {
                 match self.read_last_mib(layout, basis, area.is_some()).await? {
                     Ok(block) => copies.push((layout.record(), block)),

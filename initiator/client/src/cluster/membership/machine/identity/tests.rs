@@ -102,8 +102,7 @@ fn node_that_lost_its_state_rejoins_with_a_higher_incarnation() {
     }
 }
 
-/// Negative control for the test above. The reinstalled node skips the startup identity check, as a node of
-/// release 0.1.1 would.
+/// Negative control for the test above. The reinstalled node skips the startup identity check.
 #[test]
 fn incarnation_number_is_reused_if_identity_check_is_skipped() {
     let mut cluster = Cluster::running(1);
@@ -130,7 +129,7 @@ fn cloned_node_is_refused_and_the_original_stays_a_member() {
     }
 }
 
-/// A clone that runs release 0.1.1 skips the identity check, so it displaces the original node.
+/// A clone that gets past the identity check displaces the original node.
 #[test]
 fn node_displaced_by_its_clone_does_not_rejoin() {
     let mut cluster = Cluster::running(3);
