@@ -28,7 +28,7 @@ pub(super) fn run(what: &Artifact) -> Result<(), Failure> {
     match what {
         Artifact::Man { folder } => {
             output_file::write_all(folder, |new| clap_mangen::generate_to(Cli::command(), new))
-                .map_err(|error| Failure::local(format!("{}: {error}", folder.display())))
+                .map_err(|error| Failure::at(folder, error))
         }
         Artifact::Completions { shell } => {
             let mut text = Vec::new();

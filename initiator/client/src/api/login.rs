@@ -343,6 +343,7 @@ fn read_secret(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::claim::DEFAULT_CLUSTER;
 
     #[tokio::test]
     async fn isid_derived_for_a_claim_matches_known_value() {
@@ -351,8 +352,9 @@ mod tests {
         std::fs::write(directory.path().join("identity.json"), identity).unwrap();
         let login = Login { state_dir: Some(directory.path().into()), ..Login::default() };
         let url = lunkeep_common::text::url::parse("iscsi://127.0.0.1/iqn.2026-11.org:t/0").unwrap();
-        let claimant = Claimant { cluster: CLUSTER, node: NodeId::new(1) };
-        let (config, _) = login.claim_session(&url, 0, claimant).await.unwrap();
+        let mode = Mode::Exclusive { fence_reads: true };
+        let claimant = Claimant { cluster: DEFAULT_CLUSTER, node: NodeId::new(1), mode };
+        let config = login.claim_session(&url, 0, claimant).await.unwrap().lun;
         assert_eq!(config.engine.identity.isid.0, [0x80, 0x2, 0xe7, 0x6c, 0x12, 0]);
     }
 }

@@ -274,6 +274,24 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn flush_covers_only_earlier_writes() {
+        let (device, export) = dirty().await;
+        let late = export.submit(WRITE);
+        export.submit(Io::Flush).await.unwrap();
+        late.await.unwrap();
+        assert!(export.is_dirty());
+        device.fail_flush(Cause::Deadline);
+        export.submit(Io::Flush).await.unwrap_err();
+        assert!(export.is_dirty());
+        export.submit(Io::Flush).await.unwrap();
+        export.submit(READ).await.unwrap();
+        assert!(!export.is_dirty());
+        // A cancelled write may still have executed.
+        drop(export.submit(WRITE));
+        assert!(export.is_dirty());
+    }
+
+    #[tokio::test]
     async fn failed_flush_stops_the_export() {
         let sense = Some(Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR));
         for cause in [Cause::CacheLost, Cause::Device { status: Status::CheckCondition, sense }] {
