@@ -83,8 +83,7 @@ type Opened = (Format, Arc<dyn BlockFile>, Arc<dyn Disk>);
 
 fn open(image: &Path, access: Access) -> Result<Opened, OpenError> {
     let file = HostFile::open(image, access).expect("cannot open the sample file");
-    let lineage =
-        ParentFolders::new(&[]).and_then(|f| f.lineage(&file).map_err(|e| e.to_string())).expect("a folder");
+    let lineage = ParentFolders::new(&[]).unwrap().lineage(&file).expect("a folder");
     let file: Arc<dyn BlockFile> = Arc::new(file);
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let format = decide(&*file, image, None)?;

@@ -8,48 +8,29 @@
 //! Reserved bits are ignored when received and zero when sent (RFC 7143 §11.1). Rules that span several PDUs,
 //! such as sequence numbering, belong to the sessions.
 
-#[doc(hidden)]
 pub mod ahs;
-#[doc(hidden)]
 pub mod async_message;
-#[doc(hidden)]
 pub mod data_in;
-#[doc(hidden)]
 pub mod data_out;
-#[doc(hidden)]
 pub mod digest;
-#[doc(hidden)]
 pub mod error;
 mod fields;
-#[doc(hidden)]
 pub mod framer;
-#[doc(hidden)]
 pub mod header;
-#[doc(hidden)]
 pub mod login;
-#[doc(hidden)]
 pub mod logout;
-#[doc(hidden)]
 pub mod nop;
-#[doc(hidden)]
 pub mod r2t;
-#[doc(hidden)]
 pub mod reject;
-#[doc(hidden)]
 pub mod scsi_command;
-#[doc(hidden)]
 pub mod scsi_response;
-#[doc(hidden)]
 pub mod snack;
 #[cfg(test)]
 mod strategies;
-#[doc(hidden)]
 pub mod task_management;
 #[cfg(test)]
 mod testing;
-#[doc(hidden)]
 pub mod text;
-#[doc(hidden)]
 pub mod wire;
 
 use bytes::Bytes;

@@ -15,7 +15,7 @@ use std::borrow::Cow;
 
 use super::error::PduError;
 use super::fields::{self, FINAL, Fields, IMMEDIATE, bit, u32_at};
-use super::{Ahs, Bhs, InitiatorTaskTag, Pdu};
+use super::{Ahs, Bhs, InitiatorTaskTag};
 use crate::scsi::Lun;
 use crate::serial::{CmdSn, StatSn};
 
@@ -151,23 +151,6 @@ impl ScsiCommand {
     }
 }
 
-impl Pdu<ScsiCommand> {
-    /// See [`ScsiCommand::full_cdb`].
-    #[must_use]
-    pub fn full_cdb(&self) -> Cow<'_, [u8]> {
-        self.header.full_cdb(&self.ahs)
-    }
-
-    /// Expected length of the read half of a bidirectional command, in bytes (RFC 7143 §11.2.2.4).
-    #[must_use]
-    pub fn bidirectional_read_length(&self) -> Option<u32> {
-        self.ahs.iter().find_map(|segment| match segment {
-            Ahs::BidirectionalReadLength(len) => Some(*len),
-            _ => None,
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::testing::{bhs, undefined};
@@ -241,12 +224,11 @@ mod tests {
 
     #[test]
     fn full_cdb_includes_bytes_from_extended_cdb_ahs() {
-        let mut pdu = Pdu::new(command());
-        assert_eq!(pdu.full_cdb().len(), 16);
-        pdu.ahs = vec![Ahs::BidirectionalReadLength(512), Ahs::ExtendedCdb(vec![0xee; 244].into())];
-        let cdb = pdu.full_cdb();
+        let command = command();
+        assert_eq!(command.full_cdb(&[]).len(), 16);
+        let ahs = [Ahs::BidirectionalReadLength(512), Ahs::ExtendedCdb(vec![0xee; 244].into())];
+        let cdb = command.full_cdb(&ahs);
         assert_eq!(cdb.len(), crate::limits::CDB_LEN_MAX);
         assert_eq!((cdb[0], cdb[15], cdb[16], cdb[259]), (0x2a, 0, 0xee, 0xee));
-        assert_eq!(pdu.bidirectional_read_length(), Some(512));
     }
 }

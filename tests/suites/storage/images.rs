@@ -20,7 +20,7 @@ pub(crate) type Pieces = [(usize, u8)];
 
 pub(crate) fn open(path: &Path, format: Format, access: Access) -> Result<Arc<dyn Disk>, String> {
     let file = HostFile::open(path, access).map_err(|error| error.to_string())?;
-    let lineage = ParentFolders::new(&[])?.lineage(&file).map_err(|error| error.to_string())?;
+    let lineage = ParentFolders::new(&[]).unwrap().lineage(&file).map_err(|error| error.to_string())?;
     let (file, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
         (Arc::new(file), Arc::new(HostEnvironment));
     format.open_in(file, access, &environment, &lineage).map_err(|error| error.to_string())

@@ -31,7 +31,7 @@ pub struct MergingDisk {
     part: Part,
     /// The merge progress as a byte offset, or the error that stopped the merge. This mutex is held during
     /// every write to the child or the parent.
-    cursor: Mutex<Result<u64, String>>,
+    cursor: Mutex<Result<u64, Arc<CopyError>>>,
 }
 
 impl MergingDisk {
@@ -41,7 +41,7 @@ impl MergingDisk {
 
     /// Copies the next range and returns the new cursor offset. At the end of the disk it copies nothing, but
     /// still fails if a write could not be mirrored to the parent.
-    pub fn step(&self) -> Result<u64, String> {
+    pub fn step(&self) -> Result<u64, Arc<CopyError>> {
         let mut cursor = self.cursor.blocking_lock();
         let start = cursor.clone()?;
         let mut end = start.saturating_add(SCAN).min(self.child.geometry().size);
@@ -54,7 +54,7 @@ impl MergingDisk {
         });
         *cursor = match copied {
             Ok(()) | Err(CopyError::Stopped) => Ok(end),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(Arc::new(error)),
         };
         cursor.clone()
     }
@@ -77,7 +77,7 @@ impl MergingDisk {
             let range = offset..merged.min(offset.saturating_add(len));
             let proceed = &mut |_| ControlFlow::Continue(());
             if let Err(error) = tools::merge_range(&*self.child, &*self.parent, self.part, range, proceed) {
-                *cursor = Err(error.to_string());
+                *cursor = Err(Arc::new(error));
             }
         }
         changed

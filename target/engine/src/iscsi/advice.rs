@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use lunkeep_common::name::IscsiName;
+use lunkeep_common::text::shell;
 
 use super::shared::Shared;
-use crate::image::advice::shell;
 use crate::topology::access::Rules;
 use crate::topology::sources::Sources;
 

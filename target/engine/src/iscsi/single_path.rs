@@ -27,15 +27,24 @@ pub enum NamePattern {
     Prefix(String),
 }
 
-impl FromStr for NamePattern {
-    type Err = String;
+/// Text that is no [`NamePattern`].
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidPattern {
+    #[error("{0:?} may have `*` only at its end")]
+    Wildcard(String),
+    #[error(transparent)]
+    Name(#[from] lunkeep_common::name::NameError),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for NamePattern {
+    type Err = InvalidPattern;
+
+    fn from_str(text: &str) -> Result<Self, InvalidPattern> {
         let stem = text.strip_suffix('*');
         match stem {
-            _ if stem.unwrap_or(text).contains('*') => Err(format!("{text:?} may have `*` only at its end")),
+            _ if stem.unwrap_or(text).contains('*') => Err(InvalidPattern::Wildcard(text.into())),
             Some(prefix) => Ok(Self::Prefix(prefix.to_lowercase())),
-            None => IscsiName::foreign(text).map(Self::Name).map_err(|error| error.to_string()),
+            None => Ok(Self::Name(IscsiName::foreign(text)?)),
         }
     }
 }

@@ -308,7 +308,13 @@ impl ServerHandle {
         let change_lock = self.shared.changes.lock().await;
         let (unit, last, sessions, finishing) = {
             let mut topology = self.shared.topology_mut();
-            let (served, unit) = find(topology.targets.get(target), target, number)?;
+            let served =
+                topology.targets.get(target).cloned().ok_or_else(|| ChangeError::NoTarget(target.clone()))?;
+            let unit = served
+                .units
+                .get(&number)
+                .cloned()
+                .ok_or_else(|| ChangeError::NoLun(target.clone(), number))?;
             let sessions: Vec<_> =
                 self.sessions_of(target).into_iter().filter(|session| session.view.has(&unit)).collect();
             let ids: Vec<NexusId> = sessions.iter().map(|session| session.nexus).collect();
@@ -394,7 +400,7 @@ impl ServerHandle {
         work: impl FnOnce(&dyn Disk) -> Result<T, String> + Send + 'static,
     ) -> Result<T, ChangeError> {
         let change_lock = self.shared.changes.lock().await;
-        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let unit = self.unit(target, number)?;
         let is_checked = change == MediumChange::Replaced { force: false };
         let writers =
             (is_checked || change == MediumChange::Loaded).then(|| self.writers(target, number, &unit));
@@ -455,7 +461,7 @@ impl ServerHandle {
     /// # Errors
     /// Fails if the LUN does not exist, is not removable, or already has a medium.
     pub fn may_load(&self, target: &IscsiName, number: u16) -> Result<(), ChangeError> {
-        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let unit = self.unit(target, number)?;
         let refused = |refusal| ChangeError::Unit { target: target.clone(), number, refusal };
         unit.lock().may_load().map_err(refused)
     }
@@ -469,7 +475,7 @@ impl ServerHandle {
     /// the medium stays ejected.
     pub async fn eject(&self, target: &IscsiName, number: u16, force: bool) -> Result<(), ChangeError> {
         let change_lock = self.shared.changes.lock().await;
-        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let unit = self.unit(target, number)?;
         let refused = |refusal| ChangeError::Unit { target: target.clone(), number, refusal };
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
         let writers = self.writers(target, number, &unit);
@@ -505,7 +511,7 @@ impl ServerHandle {
         number: u16,
         (old, new): (&Properties, &Properties),
     ) -> Result<(), ChangeError> {
-        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let unit = self.unit(target, number)?;
         let mut device = unit.lock();
         device.set_properties(&unit.config.device.identity, new);
         if old.write_through != new.write_through {
@@ -524,7 +530,7 @@ impl ServerHandle {
     /// Makes a LUN read-only or writable to match its reopened disk. Call it before the medium change ends.
     #[doc(hidden)]
     pub fn follow_access(&self, target: &IscsiName, number: u16) {
-        if let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) {
+        if let Ok(unit) = self.unit(target, number) {
             let read_only = unit.backend.geometry().read_only;
             unit.lock().set_read_only(read_only);
         }
@@ -533,7 +539,7 @@ impl ServerHandle {
     /// Makes a LUN report its disk's physical block size and provisioning. Call it during a medium change.
     #[doc(hidden)]
     pub fn follow_geometry(&self, target: &IscsiName, number: u16) {
-        if let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) {
+        if let Ok(unit) = self.unit(target, number) {
             let Geometry { physical_block, thin, .. } = unit.backend.geometry();
             unit.lock().set_geometry(physical_block, thin);
         }
@@ -550,7 +556,7 @@ impl ServerHandle {
     /// # Errors
     /// Fails if the target or the LUN does not exist.
     pub fn disk(&self, target: &IscsiName, number: u16) -> Result<Arc<dyn Disk>, ChangeError> {
-        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let unit = self.unit(target, number)?;
         Ok(unit.config.disk.clone())
     }
 
@@ -560,21 +566,17 @@ impl ServerHandle {
         self.shared.topology().has_registrations(naa)
     }
 
+    fn unit(&self, target: &IscsiName, number: u16) -> Result<Arc<Unit>, ChangeError> {
+        let topology = self.shared.topology();
+        let served = topology.targets.get(target).ok_or_else(|| ChangeError::NoTarget(target.clone()))?;
+        served.units.get(&number).cloned().ok_or_else(|| ChangeError::NoLun(target.clone(), number))
+    }
+
     pub(crate) fn sessions_of(&self, target: &IscsiName) -> Vec<Arc<SessionHandle>> {
         let own =
             |session: &Arc<SessionHandle>| session.target.as_ref().is_some_and(|port| port.name == *target);
         self.shared.sessions.all().into_iter().filter(own).collect()
     }
-}
-
-fn find(
-    served: Option<&Arc<Target>>,
-    target: &IscsiName,
-    number: u16,
-) -> Result<(Arc<Target>, Arc<Unit>), ChangeError> {
-    let served = served.ok_or_else(|| ChangeError::NoTarget(target.clone()))?;
-    let unit = served.units.get(&number).ok_or_else(|| ChangeError::NoLun(target.clone(), number))?;
-    Ok((served.clone(), unit.clone()))
 }
 
 /// Waits until `sessions` have no tasks left on `unit`, which has already been hidden from them.

@@ -3,7 +3,6 @@
 //! The record is an extended attribute, so that it follows the image, and a new image under its name has none.
 
 use std::fs::File;
-use std::path::Path;
 
 use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr};
 use rustix::io::Errno;
@@ -61,11 +60,6 @@ impl BackingFiles {
             Err(Errno::NOTSUP) => Ok(()),
             changed => changed.map_err(Into::into).and_then(|()| image.sync_all()),
         }
-    }
-
-    /// Removes the copy of the record that release 0.1.2 keeps in `state`, and would believe after a downgrade.
-    pub fn remove_copy(state: &Path) {
-        drop(std::fs::remove_file(state.join("backing.json")));
     }
 
     /// Whether the length or modification time in `now` differs from the values recorded for that backing

@@ -54,11 +54,16 @@ impl fmt::Debug for Naa {
     }
 }
 
-impl FromStr for Naa {
-    type Err = String;
+/// Text that is no [`Naa`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("NAA designator {0:?} is not a 3 or 5 followed by 15 hexadecimal digits")]
+pub struct InvalidNaa(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("NAA designator {text:?} is not a 3 or 5 followed by 15 hexadecimal digits");
+impl FromStr for Naa {
+    type Err = InvalidNaa;
+
+    fn from_str(text: &str) -> Result<Self, InvalidNaa> {
+        let wrong = || InvalidNaa(text.into());
         let digits = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
         let value = u64::from_str_radix(text, 16).map_err(|_| wrong())?;
         if digits && matches!(value >> 60, 3 | 5) { Ok(Self(value)) } else { Err(wrong()) }

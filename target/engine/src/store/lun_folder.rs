@@ -182,20 +182,6 @@ impl LunFolder {
         Ok(Self::new(path, LunIdentity::new(naa, image), Access::ReadWrite, lock))
     }
 
-    /// Another handle to the directory, which shares its lock.
-    #[doc(hidden)]
-    pub fn share(&self) -> Self {
-        let Self { path, identity, access, lock, identity_locks, files } = self;
-        Self {
-            path: path.clone(),
-            identity: identity.clone(),
-            access: *access,
-            lock: lock.clone(),
-            identity_locks: identity_locks.clone(),
-            files: files.clone(),
-        }
-    }
-
     /// Releases the lock. Nothing may be saved to the directory afterwards.
     pub fn release_lock(&self) {
         // If this fails, closing the file releases the lock.

@@ -152,7 +152,7 @@ impl<F: Files> RecordFile<F> {
                 kept.naa, self.naa
             )));
         }
-        let found = kept.to_record().map_err(damaged)?;
+        let found = kept.to_record().map_err(|error| damaged(error.to_string()))?;
         Ok(Some((kept, found)))
     }
 
@@ -270,6 +270,35 @@ impl record::Record for Kept {
     const VERSION: u32 = 1;
 }
 
+/// What makes a stored reservation record impossible.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidRecord {
+    /// A key is zero.
+    #[error("{0} is registered with the key zero")]
+    ZeroKey(InitiatorPort),
+    /// A nexus appears twice.
+    #[error("{0} is registered twice")]
+    Twice(InitiatorPort),
+    /// The type is unknown.
+    #[error("there is no reservation type {0}")]
+    Type(u8),
+    /// The holder is missing.
+    #[error("its holder is not registered")]
+    NoHolder,
+    /// The type needs another kind of holder.
+    #[error("holder and type {0} contradict each other")]
+    Holder(u8),
+    /// An ISID is too long.
+    #[error("{0:?} is not an ISID")]
+    Isid(String),
+    /// A key or ISID is malformed.
+    #[error("{0:?} is not a hexadecimal number")]
+    Number(String),
+    /// A name is malformed.
+    #[error(transparent)]
+    Name(#[from] lunkeep_common::name::NameError),
+}
+
 impl Kept {
     pub fn new(naa: Naa, sequence: u64, record: &Record) -> Self {
         let reservation = record.reservation.as_ref().map(|reservation| KeptReservation {
@@ -293,7 +322,7 @@ impl Kept {
     }
 
     /// Converts the stored form, rejecting inconsistent content even though its checksum was valid.
-    pub fn to_record(&self) -> Result<Record, String> {
+    pub fn to_record(&self) -> Result<Record, InvalidRecord> {
         let mut record = Record {
             generation: self.generation,
             activate_persist: self.aptpl,
@@ -305,23 +334,21 @@ impl Kept {
             let nexus = kept.nexus()?;
             let key = hex(&kept.key)?;
             if key == 0 {
-                return Err(format!("{} is registered with the key zero", nexus.initiator));
+                return Err(InvalidRecord::ZeroKey(nexus.initiator));
             }
             let registration = Registration { key: Key(key), all_target_ports: kept.all_target_ports };
             if record.registrations.insert(nexus.clone(), registration).is_some() {
-                return Err(format!("{} is registered twice", nexus.initiator));
+                return Err(InvalidRecord::Twice(nexus.initiator));
             }
             nexuses.push(nexus);
         }
         if let Some(kept) = &self.reservation {
             let kind = ReservationType::from_bits(kept.kind).filter(|_| kept.kind < 16);
-            let kind = kind.ok_or_else(|| format!("there is no reservation type {}", kept.kind))?;
+            let kind = kind.ok_or(InvalidRecord::Type(kept.kind))?;
             let holder = match (kind.is_all_registrants(), kept.holder) {
                 (true, None) if !nexuses.is_empty() => Holder::AllRegistrants,
-                (false, Some(at)) => {
-                    Holder::One(nexuses.get(at).cloned().ok_or("its holder is not registered")?)
-                }
-                _ => return Err(format!("holder and type {} contradict each other", kept.kind)),
+                (false, Some(at)) => Holder::One(nexuses.get(at).cloned().ok_or(InvalidRecord::NoHolder)?),
+                _ => return Err(InvalidRecord::Holder(kept.kind)),
             };
             record.reservation = Some(Reservation { kind, holder });
         }
@@ -342,15 +369,15 @@ impl KeptRegistration {
         }
     }
 
-    pub fn key(&self) -> Result<Key, String> {
+    pub fn key(&self) -> Result<Key, InvalidRecord> {
         hex(&self.key).map(Key)
     }
 
-    pub fn nexus(&self) -> Result<Nexus, String> {
-        let name = |text: &str| IscsiName::foreign(text).map_err(|error| error.to_string());
+    pub fn nexus(&self) -> Result<Nexus, InvalidRecord> {
+        let name = IscsiName::foreign;
         let [high @ .., _, _, _, _, _, _] = hex(&self.isid)?.to_be_bytes();
         if high != [0; 2] {
-            return Err(format!("{:?} is not an ISID", self.isid));
+            return Err(InvalidRecord::Isid(self.isid.clone()));
         }
         let [_, _, isid @ ..] = hex(&self.isid)?.to_be_bytes();
         Ok(Nexus {
@@ -362,10 +389,10 @@ impl KeptRegistration {
 }
 
 /// Parses a key or ISID, written in hexadecimal with `0x`.
-fn hex(text: &str) -> Result<u64, String> {
+fn hex(text: &str) -> Result<u64, InvalidRecord> {
     let digits = text.strip_prefix("0x").filter(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
     let number = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    number.ok_or_else(|| format!("{text:?} is not a hexadecimal number"))
+    number.ok_or_else(|| InvalidRecord::Number(text.into()))
 }
 
 #[cfg(test)]

@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use lunkeep_common::text::shell;
+
 use super::error::StoreError;
 use super::files::HostFiles;
 use super::record::{self, Record};
 use crate::image::Format;
-use crate::image::advice::shell;
 
 const SUFFIX: &str = ".lunkeep-snapshots";
 
@@ -217,24 +218,31 @@ pub fn owners(file: &Path) -> Result<Vec<(PathBuf, Catalog, String)>, StoreError
     Ok(owners)
 }
 
+/// A snapshot operation that must finish before a file is used.
+#[derive(Debug, thiserror::Error)]
+pub enum Unfinished {
+    #[error("{} is a deleted snapshot whose merge has not finished; while its image is served, \
+         `lunkeep-target ctl --image {} snapshot delete {}` finishes it",
+        file.display(), shell(&image.to_string_lossy()), shell(name))]
+    Deletion { file: PathBuf, image: PathBuf, name: String },
+    #[error("a snapshot operation on {} has not finished; if it was interrupted, serve that image once", .0.display())]
+    Operation(PathBuf),
+    #[error(transparent)]
+    Unknown(#[from] StoreError),
+}
+
 /// Fails if `file` is a snapshot that is being deleted. A partly merged snapshot does not match the disk's
 /// content at any point in time.
-pub fn refuse_deleted(file: &Path) -> Result<(), String> {
-    let owners = owners(file).map_err(|error| error.to_string())?;
+pub fn refuse_deleted(file: &Path) -> Result<(), Unfinished> {
+    let owners = owners(file)?;
     match owners.into_iter().find(|(_, catalog, name)| catalog.is_deleting(name)) {
-        Some((image, _, name)) => Err(format!(
-            "{} is a deleted snapshot whose merge has not finished; while its image is served, \
-             `lunkeep-target ctl --image {} snapshot delete {}` finishes it",
-            file.display(),
-            shell(&image.to_string_lossy()),
-            shell(&name)
-        )),
+        Some((image, _, name)) => Err(Unfinished::Deletion { file: file.into(), image, name }),
         None => Ok(()),
     }
 }
 
 /// Fails if recovery from an interrupted snapshot or revert may still remove or rename `file`.
-pub fn refuse_pending(file: &Path) -> Result<(), String> {
+pub fn refuse_pending(file: &Path) -> Result<(), Unfinished> {
     let Ok(file) = file.canonicalize() else { return Ok(()) };
     let own = Catalog::load(&file).ok().flatten().map(|catalog| (file.clone(), catalog));
     let owners = owners(&file).into_iter().flatten().map(|(image, catalog, _)| (image, catalog));
@@ -243,10 +251,7 @@ pub fn refuse_pending(file: &Path) -> Result<(), String> {
             catalog.pending
             && (image == file || pending.backup(&image) == file)
         {
-            return Err(format!(
-                "a snapshot operation on {} has not finished; if it was interrupted, serve that image once",
-                image.display()
-            ));
+            return Err(Unfinished::Operation(image));
         }
     }
     Ok(())

@@ -9,8 +9,9 @@ use std::path::Path;
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
+use lunkeep_common::text::shell;
+
 use super::runtime::within;
-use crate::image::advice::shell;
 
 /// Whether the storage or a resource limit caused `error`, rather than a path that leads to no file that this
 /// user can read.

@@ -6,6 +6,8 @@
 
 mod edit;
 
+pub use edit::InvalidEntry;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -159,12 +161,17 @@ impl Others {
     }
 }
 
-impl FromStr for Others {
-    type Err = String;
+/// Text that is no value of [`Others`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`others` is \"allow\", \"read-only\" or \"deny\", not {0:?}")]
+pub struct InvalidOthers(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Others {
+    type Err = InvalidOthers;
+
+    fn from_str(text: &str) -> Result<Self, InvalidOthers> {
         let known = [Self::Allow, Self::ReadOnly, Self::Deny].into_iter().find(|own| own.name() == text);
-        known.ok_or_else(|| format!("`others` is \"allow\", \"read-only\" or \"deny\", not {text:?}"))
+        known.ok_or_else(|| InvalidOthers(text.into()))
     }
 }
 

@@ -13,7 +13,7 @@ use crate::limits::LOGINS_MAX;
 use crate::session::SessionSettings;
 
 /// A portal: an address to listen on.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortalConfig {
     /// Address and port. Port 0 selects a free one.
     pub listen: SocketAddr,

@@ -23,18 +23,21 @@ impl Network {
     }
 }
 
-impl FromStr for Network {
-    type Err = String;
+/// Text that is no [`Network`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not a numeric address or network, such as 192.0.2.7, 192.0.2.0/24 or 2001:db8::/64")]
+pub struct InvalidNetwork(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Network {
+    type Err = InvalidNetwork;
+
+    fn from_str(text: &str) -> Result<Self, InvalidNetwork> {
         // `ipnet` accepts leading zeros, which other programs read as octal, so validate the address first.
         let parsed = match text.split_once('/') {
             None => text.parse::<IpAddr>().ok().map(IpNet::from),
             Some((address, _)) => address.parse::<IpAddr>().ok().and_then(|_| text.parse().ok()),
         };
-        let network = parsed.ok_or_else(|| {
-            format!("{text:?} is not a numeric address or network, such as 192.0.2.7, 192.0.2.0/24 or 2001:db8::/64")
-        })?;
+        let network = parsed.ok_or_else(|| InvalidNetwork(text.into()))?;
         let mapped = match network {
             IpNet::V4(_) => None,
             IpNet::V6(net) => net.addr().to_ipv4_mapped().zip(net.prefix_len().checked_sub(MAPPED_PREFIX)),

@@ -2,15 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-/// Quotes a word for a POSIX shell.
-pub fn shell(word: &str) -> String {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b"%+,-./:=@_".contains(&b);
-    if !word.is_empty() && word.bytes().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
-}
+use lunkeep_common::text::shell;
 
 /// Escapes a path for use in `--disk`, by doubling commas.
 pub fn value(path: &Path) -> String {

@@ -497,15 +497,28 @@ impl<'de> Deserialize<'de> for Format {
     }
 }
 
-impl FromStr for Format {
-    type Err = String;
+/// A name that is no image format, or not a supported one.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnknownFormat {
+    /// Not a [`Format`].
+    #[error("unknown image format {0:?}; expected raw, vhd, vhdx or qcow2")]
+    Builtin(String),
+    /// A format that only QEMU implements.
+    #[error(
+        "unknown image format {0:?}; expected raw, vhd, vhdx or qcow2 (VMDK and VDI images can only be copied or served)"
+    )]
+    OnlyQemu(String),
+    /// Neither of those.
+    #[error("unknown image format {0:?}; expected raw, vhd, vhdx, qcow2, vmdk or vdi")]
+    Any(String),
+}
 
-    fn from_str(s: &str) -> Result<Self, String> {
+impl FromStr for Format {
+    type Err = UnknownFormat;
+
+    fn from_str(s: &str) -> Result<Self, UnknownFormat> {
         let is_qemu = ["vmdk", "vdi"].iter().any(|name| s.eq_ignore_ascii_case(name));
-        let hint = if is_qemu { " (VMDK and VDI images can only be copied or served)" } else { "" };
-        Self::ALL
-            .into_iter()
-            .find(|f| f.name().eq_ignore_ascii_case(s))
-            .ok_or_else(|| format!("unknown image format {s:?}; expected raw, vhd, vhdx or qcow2{hint}"))
+        let unknown = if is_qemu { UnknownFormat::OnlyQemu } else { UnknownFormat::Builtin };
+        Self::ALL.into_iter().find(|f| f.name().eq_ignore_ascii_case(s)).ok_or_else(|| unknown(s.into()))
     }
 }

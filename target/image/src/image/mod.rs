@@ -85,7 +85,7 @@ pub use error::{CreateError, OpenError, OpenErrorKind};
 pub use extent::Extent;
 #[doc(hidden)]
 pub use flush_gate::FlushGate;
-pub use format::Format;
+pub use format::{Format, UnknownFormat};
 #[doc(hidden)]
 pub use health::Health;
 pub use measure::FileSize;

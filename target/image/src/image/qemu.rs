@@ -187,13 +187,11 @@ impl Serialize for DiskFormat {
 }
 
 impl FromStr for DiskFormat {
-    type Err = String;
+    type Err = super::UnknownFormat;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, super::UnknownFormat> {
         let format = text.parse().ok().map(Self::Builtin).or_else(|| QemuFormat::named(text).map(Self::Qemu));
-        format.ok_or_else(|| {
-            format!("unknown image format {text:?}; expected raw, vhd, vhdx, qcow2, vmdk or vdi")
-        })
+        format.ok_or_else(|| super::UnknownFormat::Any(text.into()))
     }
 }
 

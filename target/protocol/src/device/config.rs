@@ -50,12 +50,17 @@ impl DeviceType {
     }
 }
 
-impl FromStr for DeviceType {
-    type Err = String;
+/// A name that is no [`DeviceType`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown type {0:?}; expected disk or cd")]
+pub struct UnknownDeviceType(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for DeviceType {
+    type Err = UnknownDeviceType;
+
+    fn from_str(text: &str) -> Result<Self, UnknownDeviceType> {
         let known = [Self::Disk, Self::Cd].into_iter().find(|it| it.name() == text);
-        known.ok_or_else(|| format!("unknown type {text:?}; expected disk or cd"))
+        known.ok_or_else(|| UnknownDeviceType(text.into()))
     }
 }
 

@@ -24,10 +24,26 @@ pub const REVISION: &str = "0.1";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NaaDesignator(Vec<u8>);
 
-impl FromStr for NaaDesignator {
-    type Err = String;
+/// Text that cannot identify a logical unit.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidIdentifier {
+    /// Not an NAA designator.
+    #[error("NAA designator {0:?} must be 32 hexadecimal digits that start with 6, or 16 that start with 2, 3 or 5{hint}", hint = wwid_hint(.0))]
+    Naa(String),
+    /// Not ASCII text of at most this length.
+    #[error("{0:?} must be 1 to {1} printable ASCII characters without leading or trailing spaces")]
+    Text(String, usize),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+fn wwid_hint(text: &str) -> &'static str {
+    let is_wwid = matches!(text.len(), 17 | 33) && text.starts_with('3');
+    if is_wwid { "; omit the 3 that scsi_id and multipath put in front" } else { "" }
+}
+
+impl FromStr for NaaDesignator {
+    type Err = InvalidIdentifier;
+
+    fn from_str(text: &str) -> Result<Self, InvalidIdentifier> {
         let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("naa.")).unwrap_or(text);
         match HEXLOWER_PERMISSIVE.decode(digits.as_bytes()) {
             Ok(bytes)
@@ -38,13 +54,7 @@ impl FromStr for NaaDesignator {
             {
                 Ok(Self(bytes))
             }
-            _ => {
-                let is_wwid = matches!(text.len(), 17 | 33) && text.starts_with('3');
-                Err(format!(
-                    "NAA designator {text:?} must be 32 hexadecimal digits that start with 6, or 16 that start with 2, 3 or 5{}",
-                    if is_wwid { "; omit the 3 that scsi_id and multipath put in front" } else { "" }
-                ))
-            }
+            _ => Err(InvalidIdentifier::Naa(text.into())),
         }
     }
 }
@@ -61,14 +71,12 @@ impl fmt::Display for NaaDesignator {
 pub struct Ascii<const MAX: usize>(String);
 
 impl<const MAX: usize> FromStr for Ascii<MAX> {
-    type Err = String;
+    type Err = InvalidIdentifier;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidIdentifier> {
         let printable = text.bytes().all(|byte| (0x20..0x7f).contains(&byte));
         if text.is_empty() || text.len() > MAX || !printable || text.trim() != text {
-            return Err(format!(
-                "{text:?} must be 1 to {MAX} printable ASCII characters without leading or trailing spaces"
-            ));
+            return Err(InvalidIdentifier::Text(text.into(), MAX));
         }
         Ok(Self(text.into()))
     }

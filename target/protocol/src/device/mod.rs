@@ -59,9 +59,9 @@ use lunkeep_common::scsi::report_luns::SelectReport;
 pub use access_state::AccessState;
 #[doc(hidden)]
 pub use access_state::PortGroup;
-#[doc(hidden)]
-pub use config::DeviceType;
 pub use config::{CommandLimits, Identity, InvalidShape, LogicalUnitConfig, MediumShape, TaskLimits};
+#[doc(hidden)]
+pub use config::{DeviceType, UnknownDeviceType};
 pub use copy::{Copy, CopyIo, CopyPass, CopyTotals};
 pub use erase::ERASURE;
 pub use erase::{Erase, OverwritePattern, Progress};

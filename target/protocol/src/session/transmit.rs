@@ -2,13 +2,14 @@
 
 use std::ops::Range;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use lunkeep_common::name::Cid;
 use lunkeep_common::pdu::async_message::AsyncEvent;
 use lunkeep_common::pdu::data_in::DataInStatus;
 use lunkeep_common::pdu::logout::LogoutResult;
 use lunkeep_common::pdu::reject::RejectReason;
 use lunkeep_common::pdu::scsi_response::ServiceResponse;
+use lunkeep_common::pdu::scsi_response::sense_segment;
 use lunkeep_common::pdu::task_management::TaskManagementResult;
 use lunkeep_common::pdu::{
     AsyncMessage, Bhs, DataIn, InitiatorTaskTag, LogoutResponse, NopIn, R2t, Reject, ScsiResponse,
@@ -469,12 +470,4 @@ fn set_window(pdu: &mut TargetPdu, exp: CmdSn, max: CmdSn) {
     };
     *exp_cmd_sn = exp;
     *max_cmd_sn = max;
-}
-
-/// Sense data as the data segment of a SCSI Response: a length, then the bytes (RFC 7143 §11.4.7).
-fn sense_segment(sense: &[u8]) -> Bytes {
-    let mut segment = BytesMut::with_capacity(2 + sense.len());
-    segment.extend_from_slice(&u16::try_from(sense.len()).unwrap_or(u16::MAX).to_be_bytes());
-    segment.extend_from_slice(sense);
-    segment.freeze()
 }

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::super::output;
 use super::dependents::ChildrenArgs;
+use super::error::{Error, Result, at, other};
 use super::open::SourceArgs;
 use super::{NewImageArgs, OutputArgs, bytes, must_not_exist, rbd, work};
 use crate::backend::file::host_file::mark;
@@ -17,7 +18,6 @@ use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
 use crate::backend::file::{HostEnvironment, HostFile};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
-use crate::image::advice::shell;
 use crate::image::copy::{CopyError, Sink, copy_with};
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Environment, Format, Geometry, OpenErrorKind};
 use crate::settings::paths::real_name;
@@ -27,6 +27,7 @@ use crate::store::replace::{file_at, leads_to};
 use crate::store::snapshots::refuse_deleted;
 use crate::store::{LunFolder, StateLocation};
 use crate::volume::change::state::with_registrations;
+use crate::volume::error::VolumeError;
 use crate::volume::formats;
 use crate::volume::open::sector_size;
 use crate::volume::rules::altered::refuse_partly_merged;
@@ -76,21 +77,18 @@ struct Input {
     state: Option<StoredState>,
 }
 
-fn unfenced(reason: impl std::fmt::Display) -> String {
-    format!("{reason}. For a new disk, to which fenced nodes can write, add --new-disk")
+fn unfenced_by_ceph(path: &Path, direction: &'static str) -> Error {
+    Error::Unfenced(Error::CephReservations { path: path.into(), direction }.into())
 }
 
 impl Input {
-    fn open(args: &ConvertArgs, scratch: Option<&Path>, stop: &AtomicBool) -> Result<Self, String> {
+    fn open(args: &ConvertArgs, scratch: Option<&Path>, stop: &AtomicBool) -> Result<Self> {
         let from = &args.input;
         if let Some(name) = rbd::name_of(from)? {
             rbd::refuse_flags(&name, &[("--input-format", args.input_format.is_some())])?;
             let source = rbd::Source::open(name, &args.ceph)?;
             if !args.new_disk && source.has_registrations()? {
-                return Err(unfenced(format_args!(
-                    "{} has persistent reservations, which cannot be copied out of Ceph",
-                    from.display()
-                )));
+                return Err(unfenced_by_ceph(from, "out of"));
             }
             return Ok(Self {
                 state: None,
@@ -103,13 +101,15 @@ impl Input {
         refuse_deleted(from)?;
         let source = args.source.read(from, (args.input_format, "-f "), scratch, stop)?;
         if let Some(format) = source.format.builtin() {
-            refuse_partly_merged(format, &(source.file.clone() as _))
-                .map_err(|error| format!("{}: {error}", from.display()))?;
+            refuse_partly_merged(format, &(source.file.clone() as _)).map_err(at(from.display()))?;
         }
         let disk = source.disk.clone();
         let location = args.state.clone().map_or(StateLocation::BesideImage, StateLocation::Folder);
-        let state =
-            if args.new_disk { None } else { with_registrations(from, &location).map_err(unfenced)? };
+        let state = if args.new_disk {
+            None
+        } else {
+            with_registrations(from, &location).map_err(|error| Error::Unfenced(error.into()))?
+        };
         Ok(Self {
             state,
             geometry: source.geometry(sector_size::as_served(from)),
@@ -119,16 +119,16 @@ impl Input {
         })
     }
 
-    fn copy(&self, args: &ConvertArgs, stop: &AtomicBool, write: &mut Sink<'_>) -> Result<(), String> {
-        let (from, to, size) = (args.input.display(), args.output.display(), self.disk.geometry().size);
+    fn copy(&self, args: &ConvertArgs, stop: &AtomicBool, write: &mut Sink<'_>) -> Result {
+        let size = self.disk.geometry().size;
         work::with_progress(size, stop, |progress| copy_with(&*self.disk, write, progress)).map_err(|e| {
             match e {
-                CopyError::Read(e) => format!("{from}: {e}"),
-                CopyError::Write(e) => format!("{to}: {e}"),
-                CopyError::Stopped => format!("interrupted; {to} was not created"),
+                CopyError::Read(e) => at(args.input.display())(e),
+                CopyError::Write(e) => at(args.output.display())(e),
+                CopyError::Stopped => VolumeError::Cancelled(args.output.clone()).into(),
             }
         })?;
-        self.file.iter().try_for_each(|source| source.stamps.check()).map_err(|error| error.to_string())?;
+        self.file.iter().try_for_each(|source| source.stamps.check()).map_err(other)?;
         // Check again that an RBD source is unused. It is read without a lock, so a writer may have opened it
         // during the copy.
         self.rbd.as_ref().map_or(Ok(()), rbd::Source::must_be_unused)
@@ -136,7 +136,7 @@ impl Input {
 }
 
 /// Runs the conversion; `stop` cancels it between two steps.
-pub(super) fn convert(args: &ConvertArgs, stop: &AtomicBool) -> Result<(), String> {
+pub(super) fn convert(args: &ConvertArgs, stop: &AtomicBool) -> Result {
     let (from, to) = (&args.input, &args.output);
     let (format, geometry) = match rbd::name_of(to)? {
         Some(name) => (None, to_rbd(args, name, stop)?),
@@ -167,7 +167,7 @@ pub(super) fn convert(args: &ConvertArgs, stop: &AtomicBool) -> Result<(), Strin
     )
 }
 
-fn to_rbd(args: &ConvertArgs, name: ImageName, stop: &AtomicBool) -> Result<Geometry, String> {
+fn to_rbd(args: &ConvertArgs, name: ImageName, stop: &AtomicBool) -> Result<Geometry> {
     let NewImageArgs { format, fixed, block_size, sector_size, phys_sector_size } = args.new;
     let flags = [
         ("--force", args.force),
@@ -180,10 +180,7 @@ fn to_rbd(args: &ConvertArgs, name: ImageName, stop: &AtomicBool) -> Result<Geom
     rbd::refuse_flags(&name, &flags)?;
     let input = Input::open(args, None, stop)?;
     if input.state.is_some() {
-        return Err(unfenced(format_args!(
-            "{} has persistent reservations, which cannot be copied into Ceph",
-            args.input.display()
-        )));
+        return Err(unfenced_by_ceph(&args.input, "into"));
     }
     let geometry = input.geometry;
     let mut new = rbd::NewImage::create(name, &args.ceph, geometry.size)?;
@@ -193,34 +190,26 @@ fn to_rbd(args: &ConvertArgs, name: ImageName, stop: &AtomicBool) -> Result<Geom
     Ok(geometry)
 }
 
-fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geometry, String> {
+fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geometry> {
     let to = &args.output;
-    let place = place_of(to).map_err(|e| e.to_string())?;
+    let place = place_of(to)?;
     if !args.force {
         must_not_exist(to, "; --force replaces it")?;
     }
     if file_at(to).is_ok_and(|output| leads_to(&args.input, output)) {
-        return Err(format!(
-            "{} cannot be converted onto itself; convert it to another name, then rename that",
-            to.display()
-        ));
+        return Err(Error::OntoItself(to.clone()));
     }
     let input = Input::open(args, Some(folder_of(&place)), stop)?;
     if to.exists() && input.state.as_ref().is_some_and(|state| would_lift_fences(state, &real_name(to))) {
-        return Err(format!(
-            "{0} has other persistent reservations than {1}, which would replace them. To discard them, run `lunkeep-target image state reset {2}`",
-            to.display(),
-            args.input.display(),
-            shell(&to.to_string_lossy())
-        ));
+        return Err(Error::OtherReservations { from: args.input.clone(), to: to.clone() });
     }
     // Lock the file to be replaced: it must not be in use, even as the source. If the destination does not
     // exist now, a file created there during the conversion is never overwritten.
     let (existing, replaced) = if args.force && to.exists() {
-        let old = Arc::new(HostFile::open(to, Access::ReadWrite).map_err(|e| e.to_string())?);
+        let old = Arc::new(HostFile::open(to, Access::ReadWrite)?);
         let format = match formats::presume(&old) {
             Err(error) if error.kind() == OpenErrorKind::Io => {
-                return Err(format!("{}: {error}", to.display()));
+                return Err(at(to.display())(error));
             }
             format => format.unwrap_or(Format::Raw),
         };
@@ -230,22 +219,21 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
         (Existing::Keep, None)
     };
     let geometry = input.geometry;
-    let new = NewFile::beside(&place).map_err(|e| e.to_string())?;
+    let new = NewFile::beside(&place)?;
     let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
-    let failed = |e: &dyn std::fmt::Display| format!("{}: {e}", to.display());
     if replaced.is_some() && input.file.is_some() {
-        new.restrict_to(&args.input).map_err(|e| failed(&e))?;
+        new.restrict_to(&args.input).map_err(at(to.display()))?;
     }
     let options = args.new.options_of_copy(format, geometry);
-    format.create(&*new.file(), &options, &*environment).map_err(|e| failed(&e))?;
+    format.create(&*new.file(), &options, &*environment).map_err(at(to.display()))?;
     let file: Arc<dyn BlockFile> = new.file();
-    let target = format.open(file, Access::ReadWrite, &environment).map_err(|e| failed(&e))?;
+    let target = format.open(file, Access::ReadWrite, &environment).map_err(at(to.display()))?;
     let mut space = input.file.as_ref().map_or_else(Space::default, |source| source.space(folder_of(&place)));
     input.copy(args, stop, &mut |offset, data| {
         space.take(data.len())?;
         target.write_at(&[IoSlice::new(data)], offset)
     })?;
-    target.close().map_err(|e| failed(&e))?;
+    target.close().map_err(at(to.display()))?;
     drop(target);
     work::unless_stopped(stop, to)?;
     // The state comes first, so that the image never exists without its fences.
@@ -258,9 +246,8 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
             LunFolder::set_aside(&StateLocation::BesideImage, to, Keep::Always).map(drop)
         }
         None => Ok(()),
-    }
-    .map_err(|e| e.to_string())?;
-    new.commit(existing).map_err(|e| e.to_string())?;
+    }?;
+    new.commit(existing)?;
     if let Some(state) = &input.state {
         drop(mark::initialize(&name, state.identity.naa, &name));
         output::note(format_args!(

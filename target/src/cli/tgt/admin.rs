@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use lunkeep_common::text::shell;
+
 use super::access::{Account, Rules};
 use super::api::Api;
 use super::args::{Backing, Request, TargetOp, Update};
@@ -23,7 +25,6 @@ use super::portals;
 use super::show::{self, ShownTarget};
 use super::store::Store;
 use super::wire::Reply;
-use crate::image::advice::shell;
 use crate::import::tgt::parameters::pairs;
 use crate::import::tgt::table::{self, Kind};
 use crate::store::files::descriptors;
@@ -294,7 +295,7 @@ impl Admin {
             if key != "portal" {
                 return Err(Error::invalid(format_args!("{key}: the parameter must be portal=ADDR:PORT")));
             }
-            for address in portals::resolve(value).map_err(Error::Invalid)? {
+            for address in portals::resolve(value).map_err(Error::invalid)? {
                 if add { self.local.add_portal(address) } else { self.local.remove_portal(address) }?;
             }
         }

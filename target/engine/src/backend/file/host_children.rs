@@ -17,7 +17,6 @@ use uuid::Uuid;
 
 use super::bounded;
 use super::host_file::HostFile;
-use super::host_parents::NAMES_MAX;
 use super::new_file::{ATTRIBUTE_LEN_MAX, folder_of, is_temporary};
 use crate::image::qemu::{extent_names, vdi_identifiers};
 use crate::image::{BlockFile, DiskFormat, Format, Link, OpenErrorKind, QemuFormat};
@@ -28,23 +27,6 @@ use crate::store::replace::probe;
 const CHILD_FOLDER: &str = "user.lunkeep.children-1.";
 /// How many of those an image gets. ext4 has one block for all attributes, including the ACL.
 const CHILD_FOLDERS_MAX: usize = 8;
-
-/// Returns the sorted paths of the child images in the same directory as `path`. A child's parent reference
-/// must match both the file name of `path` and the UUID of `file`. Unreadable files are skipped.
-#[must_use]
-pub fn beside(path: &Path, format: Format, file: &Arc<dyn BlockFile>) -> Vec<PathBuf> {
-    let (Some(name), Ok(id)) = (path.file_name(), format.identity(file)) else {
-        return Vec::new();
-    };
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let is_child = |path: &PathBuf| names_parent(path, format, &[name], id).unwrap_or(false);
-    let entries = fs::read_dir(folder).into_iter().flatten().take(NAMES_MAX).flatten();
-    let files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()));
-    let paths = files.map(|entry| path.with_file_name(entry.file_name()));
-    let mut found: Vec<PathBuf> = paths.filter(is_child).collect();
-    found.sort();
-    found
-}
 
 pub fn unlocked(path: &Path) -> io::Result<Arc<dyn BlockFile>> {
     Ok(Arc::new(HostFile::unlocked(probe(path)?, path)))
@@ -225,49 +207,4 @@ fn scan<T: Send + 'static>(
     }
     found.sort_by(|one, other| one.0.cmp(&other.0));
     Ok(found)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::backend::file::{HostEnvironment, host_parents};
-    use crate::image::{Access, ChildOptions, CreateOptions};
-
-    const SIZE: u64 = 4 << 20;
-
-    fn child_of(parent: &Path, format: Format, child: &Path) {
-        let file: Arc<dyn BlockFile> = Arc::new(HostFile::open(parent, Access::ReadOnly).unwrap());
-        let id = format.identity(&file).unwrap();
-        let options = ChildOptions {
-            parent: host_parents::record(parent, child.parent().unwrap(), id).unwrap(),
-            size: SIZE,
-            block_size: None,
-            logical_sector: 512,
-            physical_sector: 4096,
-        };
-        format.create_child(&HostFile::create_new(child).unwrap(), &options, &HostEnvironment).unwrap();
-    }
-
-    #[test]
-    fn directory_scan_finds_only_direct_child_images() {
-        for format in [Format::Vhd, Format::Vhdx] {
-            let folder = tempfile::tempdir().unwrap();
-            let path = |name: &str| folder.path().join(name);
-            format
-                .create(
-                    &HostFile::create_new(&path("Base")).unwrap(),
-                    &CreateOptions::dynamic(SIZE),
-                    &HostEnvironment,
-                )
-                .unwrap();
-            fs::copy(path("Base"), path("copy")).unwrap();
-            fs::write(path("text"), "of no format").unwrap();
-            for (parent, child) in [("Base", "b"), ("Base", "a"), ("copy", "of copy"), ("a", "grandchild")] {
-                child_of(&path(parent), format, &path(child));
-            }
-            let base: Arc<dyn BlockFile> =
-                Arc::new(HostFile::open(&path("Base"), Access::ReadWrite).unwrap());
-            assert_eq!(beside(&path("Base"), format, &base), [path("a"), path("b")], "{format}");
-        }
-    }
 }

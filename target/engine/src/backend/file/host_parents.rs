@@ -28,7 +28,7 @@ use crate::image::{Access, Disk, FileKey, Lineage, ParentFile, ParentFiles, Pare
 use crate::limits::MAX_CHAIN_DEPTH;
 
 /// Maximum number of directory entries that a search examines.
-pub(super) const NAMES_MAX: usize = 100_000;
+const NAMES_MAX: usize = 100_000;
 
 /// The directories that may hold parents, and the parents that are open. Use one per process, so that
 /// children share their open parent.
@@ -42,19 +42,26 @@ pub struct ParentFolders {
     pub files: super::open_parents::OpenParents,
 }
 
+/// A directory for parent images that cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum ParentFolderError {
+    /// It cannot be found.
+    #[error("{}: {}", .0.display(), .1)]
+    Unresolved(PathBuf, io::Error),
+    /// It is a file.
+    #[error("{} is not a directory", .0.display())]
+    NotDirectory(PathBuf),
+}
+
 impl ParentFolders {
     /// Allows parents in and below `folders`, in addition to each child's own directory.
     ///
     /// # Errors
     /// Returns a message with the path if one of them is missing or not a directory.
-    pub fn new(folders: &[PathBuf]) -> Result<Arc<Self>, String> {
+    pub fn new(folders: &[PathBuf]) -> Result<Arc<Self>, ParentFolderError> {
         let resolve = |path: &PathBuf| {
-            let resolved = path.canonicalize().map_err(|e| format!("{}: {e}", path.display()))?;
-            if resolved.is_dir() {
-                Ok(resolved)
-            } else {
-                Err(format!("{} is not a directory", path.display()))
-            }
+            let resolved = path.canonicalize().map_err(|e| ParentFolderError::Unresolved(path.clone(), e))?;
+            if resolved.is_dir() { Ok(resolved) } else { Err(ParentFolderError::NotDirectory(path.clone())) }
         };
         let folders = folders.iter().map(resolve).collect::<Result<_, _>>()?;
         Ok(Arc::new(Self { folders, ..Self::default() }))

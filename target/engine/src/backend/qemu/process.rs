@@ -36,11 +36,7 @@ pub fn tasks_needed() -> watch::Receiver<u64> {
 
 /// Finds `qemu-nbd` in `PATH`.
 pub(super) fn program() -> io::Result<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
-    let mut programs = std::env::split_paths(&path).map(|directory| directory.join(PROGRAM));
-    let is_program =
-        |path: &PathBuf| path.is_file() && rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_ok();
-    programs.find(is_program).ok_or_else(|| {
+    which::which(PROGRAM).map_err(|_| {
         io::Error::other(
             "this image needs qemu-nbd, which is not in PATH. Install the package qemu-utils (Debian, Ubuntu) or \
              qemu-img (Fedora, RHEL)",

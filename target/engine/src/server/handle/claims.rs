@@ -3,7 +3,7 @@
 use lunkeep_common::claim_format::ClaimRecord;
 use lunkeep_common::name::IscsiName;
 
-use super::{ChangeError, ServerHandle, find};
+use super::{ChangeError, ServerHandle};
 use crate::device::ChangeRefusal;
 use crate::lun::claims::renew_content;
 
@@ -25,7 +25,7 @@ impl ServerHandle {
         number: u16,
         force: bool,
     ) -> Result<(), ChangeError> {
-        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let unit = self.unit(target, number)?;
         if !force {
             self.writers(target, number, &unit).run()?;
         }
@@ -38,15 +38,15 @@ impl ServerHandle {
     /// Invalidates cluster nodes' claims on a LUN by giving the LUN a new content identifier. Blocks.
     #[doc(hidden)]
     pub fn end_claims(&self, target: &IscsiName, number: u16) -> Result<(), String> {
-        let found = find(self.shared.topology().targets.get(target), target, number);
-        renew_content(&found.map_err(|error| error.to_string())?.1).map_err(|error| error.to_string())
+        let unit = self.unit(target, number).map_err(|error| error.to_string())?;
+        renew_content(&unit).map_err(|error| error.to_string())
     }
 
     /// Refuses a resize while connected cluster nodes may be keeping claim metadata in the LUN's last MiB,
     /// because the resize would change that region's offset.
     #[doc(hidden)]
     pub fn check_resize(&self, target: &IscsiName, number: u16, size: u64) -> Result<(), String> {
-        let Ok((_, unit)) = find(self.shared.topology().targets.get(target), target, number) else {
+        let Ok(unit) = self.unit(target, number) else {
             return Ok(());
         };
         let device = unit.lock();

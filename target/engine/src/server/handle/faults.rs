@@ -8,7 +8,7 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Asc;
 
 use super::sessions::closed_by;
-use super::{ChangeError, ServerHandle, SessionSelector, find};
+use super::{ChangeError, ServerHandle, SessionSelector};
 use crate::backend::SwappableDisk;
 use crate::faults::{Chance, Fault, FaultStatus, InjectedConnectionFault, TooManyFaults};
 use crate::iscsi::session::SessionHandle;
@@ -53,9 +53,7 @@ impl ServerHandle {
     pub fn add_fault(&self, rule: Fault) -> Result<u64, FaultError> {
         let unit = match &rule.lun {
             None => None,
-            Some((target, number)) => {
-                Some(find(self.shared.topology().targets.get(target), target, *number)?.1)
-            }
+            Some((target, number)) => Some(self.unit(target, *number)?),
         };
         let number = self.shared.faults.add(rule, unit.as_ref(), &self.shared.stop)?;
         self.log_fault("", "", format_args!("fault {number} injected"));
@@ -98,7 +96,7 @@ impl ServerHandle {
         initiator: Option<&IscsiName>,
         asc: Asc,
     ) -> Result<usize, FaultError> {
-        let (_, unit) = find(self.shared.topology().targets.get(target), target, *number)?;
+        let unit = self.unit(target, *number)?;
         let sessions = self.shared.sessions.all().into_iter().filter(|session| {
             initiator.is_none_or(|name| *name == session.initiator.name)
                 && session.view.now().all().any(|other| Arc::ptr_eq(other, &unit))

@@ -2,7 +2,7 @@
 
 use lunkeep_common::name::IscsiName;
 
-use super::{ChangeError, ServerHandle, find};
+use super::{ChangeError, ServerHandle};
 use crate::device::MediumChange;
 use crate::lun::throttle::IoLimits;
 use crate::telemetry::events::EventKind;
@@ -33,7 +33,7 @@ impl ServerHandle {
     /// # Errors
     /// Fails if the target or the LUN does not exist.
     pub fn io_status(&self, target: &IscsiName, number: u16) -> Result<IoStatus, ChangeError> {
-        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let unit = self.unit(target, number)?;
         Ok(IoStatus { engine: unit.backend.engine(), limits: unit.throttle.limits() })
     }
 
@@ -48,7 +48,7 @@ impl ServerHandle {
         number: u16,
         limits: IoLimits,
     ) -> Result<(), ChangeError> {
-        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let unit = self.unit(target, number)?;
         if unit.throttle.limits() != limits {
             unit.throttle.set(limits);
             self.shared.events.record(
@@ -75,7 +75,7 @@ impl ServerHandle {
     /// connected nodes keep claim metadata in its last MiB, or if the backend fails. Also fails if the LUN
     /// does not exist or is being erased or changed.
     pub async fn grow(&self, target: &IscsiName, number: u16, size: u64) -> Result<(), ChangeError> {
-        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let unit = self.unit(target, number)?;
         let refused = |reason| ChangeError::Work { target: target.clone(), number, reason };
         self.check_resize(target, number, size).map_err(refused)?;
         let backend = unit.backend.clone();

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use lunkeep_common::name::IscsiName;
 
-use super::{ChangeError, ServerHandle, find};
+use super::{ChangeError, ServerHandle};
 use crate::lun::unflushed;
 use crate::lun::unit::Unit;
 use crate::lun::writers::Writers;
@@ -63,7 +63,7 @@ impl ServerHandle {
     /// Fails with [`ChangeError::InUse`] if an initiator that is logged in has written to the LUN.
     #[doc(hidden)]
     pub fn refuse_writers(&self, target: &IscsiName, number: u16) -> Result<(), ChangeError> {
-        let (_, unit) = find(self.shared.topology().targets.get(target), target, number)?;
+        let unit = self.unit(target, number)?;
         self.writers(target, number, &unit).run()
     }
 }

@@ -7,6 +7,17 @@ use lunkeep_common::scsi::Lun;
 use super::{Authenticates, Entry, Grant, Others, ReadOnly, Rules, Selector};
 use crate::topology::config::LunMap;
 
+/// An entry that the rules cannot have.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidEntry {
+    #[error("this initiator appears twice")]
+    Twice,
+    #[error("the entry for {0} has the same network")]
+    SameNetwork(Selector),
+    #[error("this initiator sees no LUN {0}; name read-only LUNs by the numbers that it sees")]
+    UnseenLun(u16),
+}
+
 impl<A: Default> Default for Rules<A> {
     fn default() -> Self {
         Self { others: Others::Unset, ..Self::open(A::default()) }
@@ -21,10 +32,10 @@ impl<A: Clone + PartialEq> Rules<A> {
     }
 
     /// Adds an entry, which closes the target to others unless it was opened explicitly.
-    pub fn insert(&mut self, selector: Selector, entry: Entry<A>) -> Result<(), String> {
+    pub fn insert(&mut self, selector: Selector, entry: Entry<A>) -> Result<(), InvalidEntry> {
         match self.entries.keys().find(|other| other.ties_with(&selector)) {
-            Some(other) if *other == selector => return Err("this initiator appears twice".into()),
-            Some(other) => return Err(format!("the entry for {other} has the same network")),
+            Some(other) if *other == selector => return Err(InvalidEntry::Twice),
+            Some(other) => return Err(InvalidEntry::SameNetwork(other.clone())),
             None => self.entries.insert(selector, entry),
         };
         if self.others == Others::Unset {
@@ -172,12 +183,13 @@ impl Grant {
 
     /// Checks that each LUN number in `read_only` is visible to the initiator. A wrong number would leave the
     /// intended LUN writable.
-    pub fn check_read_only(&self, exists: impl Fn(u16) -> bool) -> Result<(), String> {
+    pub fn check_read_only(&self, exists: impl Fn(u16) -> bool) -> Result<(), InvalidEntry> {
         let ReadOnly::Luns(numbers) = &self.read_only else { return Ok(()) };
         let is_seen =
             |seen: u16| self.luns.as_ref().map_or_else(|| exists(seen), |map| map.contains_key(&seen));
-        numbers.iter().find(|seen| !is_seen(**seen)).map_or(Ok(()), |seen| {
-            Err(format!("this initiator sees no LUN {seen}; name read-only LUNs by the numbers that it sees"))
-        })
+        numbers
+            .iter()
+            .find(|seen| !is_seen(**seen))
+            .map_or(Ok(()), |seen| Err(InvalidEntry::UnseenLun(*seen)))
     }
 }

@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 use smallvec::SmallVec;
 
 use super::bat::{Entry, PAGE_ENTRIES, PAGE_LEN};
+use super::container::InvalidEntry;
 use super::{MIB, le};
 use crate::image::{BlockFile, DiskError, MetadataSidecar};
 use crate::limits::MAX_VHDX_BAT_PAGES;
@@ -344,7 +345,7 @@ impl BatPages {
         index: u64,
         entry: Entry,
         freed: Option<u64>,
-        check: impl Fn(u64, Entry) -> Result<(), String>,
+        check: impl Fn(u64, Entry) -> Result<(), InvalidEntry>,
     ) -> Result<(), DiskError> {
         let (page, within) = place(index);
         let shard = self.shard(page);
@@ -523,7 +524,7 @@ mod tests {
         BatPages::new(Arc::new(file), 4096, PAGES * PAGE_ENTRIES as u64)
     }
 
-    fn ok(_: u64, _: Entry) -> Result<(), String> {
+    fn ok(_: u64, _: Entry) -> Result<(), InvalidEntry> {
         Ok(())
     }
 
@@ -576,7 +577,7 @@ mod tests {
     #[test]
     fn bat_update_fails_if_neighbouring_entry_is_invalid() {
         let table = table();
-        let bad = |index: u64, _| if index == 9 { Err("bad".to_owned()) } else { Ok(()) };
+        let bad = |index: u64, _| if index == 9 { Err(InvalidEntry::NoParent(9)) } else { Ok(()) };
         assert!(matches!(table.set(5, Entry::ZERO, None, bad), Err(DiskError::Corrupt(_))));
         assert_eq!(table.get(5).unwrap(), Lookup { entry: Entry(0), page_changed: false });
         // Overwriting the invalid entry itself succeeds, because its old value is not validated.

@@ -78,7 +78,7 @@ impl Vhdx {
         let index = self.shape.bitmap_index(chunk);
         let found = self.bat.get(index).map_err(DiskError::Read)?;
         let limit = if found.page_changed { self.space.len() } else { self.opened_len() };
-        let place = self.bitmap_offset(index, found.entry, limit).map_err(DiskError::Corrupt)?;
+        let place = self.bitmap_offset(index, found.entry, limit)?;
         if let Some(place) = place {
             self.bitmaps.learn_bitmap(chunk, place);
         }

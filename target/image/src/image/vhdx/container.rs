@@ -50,6 +50,31 @@ pub(super) struct Container {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reserved(Vec<(Range<u64>, &'static str)>);
 
+/// An entry of the block allocation table that cannot be followed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidEntry {
+    #[error("the bitmap at entry {index} has the invalid offset {offset}")]
+    BitmapOffset { index: u64, offset: u64 },
+    #[error("the bitmap at entry {index} has the state {state:?}")]
+    BitmapState { index: u64, state: State },
+    #[error("block {0} is marked partially present, but the disk has no parent")]
+    NoParent(u64),
+    #[error("block {block} has the unknown state {state}")]
+    BlockState { block: u64, state: u8 },
+    #[error("block {block} is at {offset}, outside the file")]
+    Outside { block: u64, offset: u64 },
+    #[error("block {block} is at {offset}, overlapping the {part}")]
+    Overlap { block: u64, offset: u64, part: &'static str },
+    #[error("entry {index} of its table is at {offset}, overlapping another block")]
+    Shared { index: u64, offset: u64 },
+}
+
+impl From<InvalidEntry> for crate::image::DiskError {
+    fn from(entry: InvalidEntry) -> Self {
+        Self::Corrupt(entry.to_string())
+    }
+}
+
 impl Reserved {
     /// The name of the structure that `range` overlaps, if any.
     pub(super) fn hit(&self, range: &Range<u64>) -> Option<&'static str> {
@@ -62,18 +87,23 @@ impl Reserved {
     ///
     /// # Errors
     /// Returns a message if the entry's state or offset is invalid.
-    pub(super) fn bitmap_at(&self, index: u64, entry: Entry, limit: u64) -> Result<Option<u64>, String> {
+    pub(super) fn bitmap_at(
+        &self,
+        index: u64,
+        entry: Entry,
+        limit: u64,
+    ) -> Result<Option<u64>, InvalidEntry> {
         match entry.state() {
             State::FullyPresent => {
                 let offset = entry.offset();
                 let fits = offset >= MIB && offset.checked_add(MIB).is_some_and(|end| end <= limit);
                 if !fits || self.hit(&(offset..offset.saturating_add(MIB))).is_some() {
-                    return Err(format!("the bitmap at entry {index} has the invalid offset {offset}"));
+                    return Err(InvalidEntry::BitmapOffset { index, offset });
                 }
                 Ok(Some(offset))
             }
             State::NotPresent => Ok(None),
-            state => Err(format!("the bitmap at entry {index} has the state {state:?}")),
+            state => Err(InvalidEntry::BitmapState { index, state }),
         }
     }
 
@@ -97,7 +127,7 @@ impl Container {
         let creator = identifier(file.as_ref(), len)?;
         let headers = Headers::read(file.as_ref())
             .map_err(|e| OpenError::io(Format::Vhdx, "headers", e))?
-            .map_err(|detail| damaged("headers", detail))?;
+            .map_err(|detail| damaged("headers", detail.to_string()))?;
         let mut anomalies = Vec::new();
         if let Some((number, reason)) = headers.invalid() {
             // One invalid header is normal after a crash during a header write. The next write session

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGua
 
 use super::bat::{Entry, Shape, State};
 use super::bat_pages::{BatPages, Lookup};
-use super::container::{Container, Reserved};
+use super::container::{Container, InvalidEntry, Reserved};
 use super::flush::Writer;
 use super::inspect::link_of;
 use super::recover::{has_unlogged_changes, recover, recover_unflushed, sidecar_for, table_pages};
@@ -214,25 +214,23 @@ impl Vhdx {
 
     fn mapping_of(&self, block: u64, found: Lookup) -> Result<Mapping, DiskError> {
         let limit = if found.page_changed { self.space.len() } else { self.opened_len };
-        self.interpret(block, found.entry, limit).map_err(DiskError::Corrupt)
+        Ok(self.interpret(block, found.entry, limit)?)
     }
 
     /// Decodes and validates the `entry` of `block`, which must start in the first `limit` bytes of the file.
-    fn interpret(&self, block: u64, entry: Entry, limit: u64) -> Result<Mapping, String> {
+    fn interpret(&self, block: u64, entry: Entry, limit: u64) -> Result<Mapping, InvalidEntry> {
         match entry.state() {
             State::NotPresent if self.backing.is_some() => Ok(Mapping::Parent),
             State::NotPresent | State::Undefined | State::Zero | State::Unmapped => Ok(Mapping::Zero),
-            State::PartiallyPresent if self.backing.is_none() => {
-                Err(format!("block {block} is marked partially present, but the disk has no parent"))
-            }
-            State::Invalid(state) => Err(format!("block {block} has the unknown state {state}")),
+            State::PartiallyPresent if self.backing.is_none() => Err(InvalidEntry::NoParent(block)),
+            State::Invalid(state) => Err(InvalidEntry::BlockState { block, state }),
             state @ (State::FullyPresent | State::PartiallyPresent) => {
                 let offset = entry.offset();
                 if offset < MIB || offset >= limit {
-                    return Err(format!("block {block} is at {offset}, outside the file"));
+                    return Err(InvalidEntry::Outside { block, offset });
                 }
                 match self.reserved.hit(&(offset..offset.saturating_add(self.shape.block_size()))) {
-                    Some(part) => Err(format!("block {block} is at {offset}, overlapping the {part}")),
+                    Some(part) => Err(InvalidEntry::Overlap { block, offset, part }),
                     None if state == State::PartiallyPresent => Ok(Mapping::Partial(offset)),
                     None => Ok(Mapping::At(offset)),
                 }
@@ -265,7 +263,12 @@ impl Vhdx {
 
     /// The offset of the bitmap that `entry`, at `index`, points to. It must lie in the first `limit` bytes
     /// of the file.
-    pub(super) fn bitmap_offset(&self, index: u64, entry: Entry, limit: u64) -> Result<Option<u64>, String> {
+    pub(super) fn bitmap_offset(
+        &self,
+        index: u64,
+        entry: Entry,
+        limit: u64,
+    ) -> Result<Option<u64>, InvalidEntry> {
         // Bitmap entries are ignored in a disk without a parent.
         if self.backing.is_none() { Ok(None) } else { self.reserved.bitmap_at(index, entry, limit) }
     }

@@ -36,19 +36,39 @@ pub(super) struct Header {
     pub(super) log_offset: u64,
 }
 
+/// Why one copy of the header is not valid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum InvalidHeader {
+    #[error("its signature is not \"head\"")]
+    Signature,
+    #[error("its checksum is {stored:08x}, computed {found:08x}")]
+    Checksum { stored: u32, found: u32 },
+    #[error("its version is {0}, only {VERSION} is supported")]
+    Version(u16),
+}
+
+/// Why neither copy of the header can be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum NoHeader {
+    #[error("both have the sequence number {0}, but they differ, so neither can be trusted")]
+    Ambiguous(u64),
+    #[error("neither is valid: first: {0}; second: {1}")]
+    Invalid(InvalidHeader, InvalidHeader),
+}
+
 impl Header {
     /// Decodes a header, or returns why it is invalid.
-    pub(super) fn decode(buf: &[u8; HEADER_LEN]) -> Result<Self, String> {
+    pub(super) fn decode(buf: &[u8; HEADER_LEN]) -> Result<Self, InvalidHeader> {
         if !buf.starts_with(b"head") {
-            return Err("its signature is not \"head\"".to_owned());
+            return Err(InvalidHeader::Signature);
         }
         let (stored, found) = (le::u32_at(buf, 4), checksum(buf));
         if stored != found {
-            return Err(format!("its checksum is {stored:08x}, computed {found:08x}"));
+            return Err(InvalidHeader::Checksum { stored, found });
         }
         let version = le::u16_at(buf, 66);
         if version != VERSION {
-            return Err(format!("its version is {version}, only {VERSION} is supported"));
+            return Err(InvalidHeader::Version(version));
         }
         Ok(Self {
             sequence: le::u64_at(buf, 8),
@@ -94,13 +114,13 @@ pub(super) struct Headers {
     /// Index of the current header in [`HEADER_OFFSETS`].
     slot: usize,
     /// Why the other copy is invalid, if it is.
-    other: Option<String>,
+    other: Option<InvalidHeader>,
     /// The data write GUID, if its writer did not close the file.
     unclosed: Option<Uuid>,
 }
 
 impl Headers {
-    fn new(current: Header, slot: usize, other: Option<String>) -> Self {
+    fn new(current: Header, slot: usize, other: Option<InvalidHeader>) -> Self {
         let id = current.data_write;
         // An active log indicates an unclean close, unless a compaction or merge started it.
         let is_left = !current.log.is_nil() && !is_closed(id) && !is_merging(id);
@@ -114,30 +134,26 @@ impl Headers {
     }
 
     /// Reads both copies. The outer error is an I/O error; the inner one explains why no header is usable.
-    pub(super) fn read(file: &dyn BlockFile) -> io::Result<Result<Self, String>> {
-        let mut found = Vec::with_capacity(2);
-        for offset in HEADER_OFFSETS {
+    pub(super) fn read(file: &dyn BlockFile) -> io::Result<Result<Self, NoHeader>> {
+        let [first, second] = HEADER_OFFSETS.map(|offset| {
             let mut buf = [0; HEADER_LEN];
-            file.read_exact_at(&mut buf, offset)?;
-            found.push(Header::decode(&buf));
-        }
-        let second = found.pop().unwrap_or_else(|| Err(String::new()));
-        let first = found.pop().unwrap_or_else(|| Err(String::new()));
-        Ok(Self::choose(first, second))
+            file.read_exact_at(&mut buf, offset).map(|()| Header::decode(&buf))
+        });
+        Ok(Self::choose(first?, second?))
     }
 
-    fn choose(first: Result<Header, String>, second: Result<Header, String>) -> Result<Self, String> {
+    fn choose(
+        first: Result<Header, InvalidHeader>,
+        second: Result<Header, InvalidHeader>,
+    ) -> Result<Self, NoHeader> {
         match (first, second) {
-            (Ok(a), Ok(b)) if a.sequence == b.sequence && a != b => Err(format!(
-                "both have the sequence number {}, but they differ, so neither can be trusted",
-                a.sequence
-            )),
+            (Ok(a), Ok(b)) if a.sequence == b.sequence && a != b => Err(NoHeader::Ambiguous(a.sequence)),
             // Several programs write two identical headers; either can be used.
             (Ok(a), Ok(b)) if a.sequence >= b.sequence => Ok(Self::new(a, 0, None)),
             (Ok(_), Ok(b)) => Ok(Self::new(b, 1, None)),
             (Ok(a), Err(e)) => Ok(Self::new(a, 0, Some(e))),
             (Err(e), Ok(b)) => Ok(Self::new(b, 1, Some(e))),
-            (Err(a), Err(b)) => Err(format!("neither is valid: first: {a}; second: {b}")),
+            (Err(a), Err(b)) => Err(NoHeader::Invalid(a, b)),
         }
     }
 
@@ -147,8 +163,8 @@ impl Headers {
     }
 
     /// The number (1 or 2) of a header that is not valid, and why.
-    pub(super) fn invalid(&self) -> Option<(usize, &str)> {
-        self.other.as_deref().map(|reason| (2 - self.slot, reason))
+    pub(super) fn invalid(&self) -> Option<(usize, &InvalidHeader)> {
+        self.other.as_ref().map(|reason| (2 - self.slot, reason))
     }
 
     /// Number of calls to [`Headers::update`] left before the sequence number overflows.
@@ -209,7 +225,7 @@ mod tests {
         file
     }
 
-    fn read(file: &MemoryFile) -> Result<Headers, String> {
+    fn read(file: &MemoryFile) -> Result<Headers, NoHeader> {
         Headers::read(file).unwrap()
     }
 
@@ -230,7 +246,12 @@ mod tests {
         let mut other = header(5);
         assert_eq!(read(&file(&header(5).encode(), &other.encode())).unwrap().slot, 0);
         other.log = Uuid::from_u128(3);
-        assert!(read(&file(&header(5).encode(), &other.encode())).unwrap_err().contains("sequence number 5"));
+        assert!(
+            read(&file(&header(5).encode(), &other.encode()))
+                .unwrap_err()
+                .to_string()
+                .contains("sequence number 5")
+        );
     }
 
     #[test]
@@ -240,7 +261,7 @@ mod tests {
         let headers = read(&file(&header(5).encode(), &bad)).unwrap();
         assert_eq!(headers.current().sequence, 5);
         assert_eq!(headers.invalid().unwrap().0, 2);
-        assert!(read(&file(&[0; 4096], &bad)).unwrap_err().contains("checksum"));
+        assert!(read(&file(&[0; 4096], &bad)).unwrap_err().to_string().contains("checksum"));
     }
 
     #[test]

@@ -217,7 +217,7 @@ impl Metadata {
             None
         } else {
             let bytes = get("parent locator", guid::PARENT_LOCATOR, None)?;
-            Some(ParentLocator::decode(&bytes).map_err(|e| damaged("parent locator", e))?)
+            Some(ParentLocator::decode(&bytes).map_err(|e| damaged("parent locator", e.to_string()))?)
         };
         let fixed = flags & LEAVE_BLOCKS_ALLOCATED != 0;
         Ok(Self { block_size, fixed, size, disk_id, logical_sector, physical_sector, parent })

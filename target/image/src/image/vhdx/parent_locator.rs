@@ -21,6 +21,17 @@ const LINKAGES: [&str; 2] = ["parent_linkage", "parent_linkage2"];
 const ENTRIES: usize = 20;
 const ENTRY_LEN: usize = 12;
 
+/// Why a parent locator cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidLocator {
+    #[error("its type is {0}, only {supported} is supported", supported = guid::PARENT_LOCATOR_VHDX)]
+    Type(uuid::Uuid),
+    #[error("it claims {0} entries, but ends before the last of them")]
+    Truncated(usize),
+    #[error("an entry points outside it")]
+    Outside,
+}
+
 impl ParentLocator {
     /// The locator for a new child of `parent`. It omits `absolute_win32_path`, which must begin with `\\?\`
     /// and a drive or share (MS-VHDX 2.6.2.6.3) and so cannot hold a Unix path.
@@ -43,15 +54,15 @@ impl ParentLocator {
     }
 
     /// Decodes a locator, or returns why it is invalid.
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, InvalidLocator> {
         let kind = le::guid_at(bytes, 0);
         if kind != guid::PARENT_LOCATOR_VHDX {
-            return Err(format!("its type is {kind}, only {} is supported", guid::PARENT_LOCATOR_VHDX));
+            return Err(InvalidLocator::Type(kind));
         }
         let count = usize::from(le::u16_at(bytes, 18));
         let table = bytes.get(ENTRIES..).unwrap_or_default();
         if table.len() / ENTRY_LEN < count {
-            return Err(format!("it claims {count} entries, but ends before the last of them"));
+            return Err(InvalidLocator::Truncated(count));
         }
         let mut entries = Vec::new();
         for entry in table.chunks_exact(ENTRY_LEN).take(count) {
@@ -61,7 +72,7 @@ impl ParentLocator {
                 bytes.get(start..end).map(le::utf16)
             };
             let (Some(key), Some(value)) = (text(0, 8), text(4, 10)) else {
-                return Err("an entry points outside it".to_owned());
+                return Err(InvalidLocator::Outside);
             };
             entries.push((key, value));
         }
@@ -168,9 +179,9 @@ mod tests {
     fn out_of_bounds_entries_are_refused() {
         let mut bytes = locator(&[("relative_path", "x")]);
         bytes.truncate(bytes.len() - 1);
-        assert!(ParentLocator::decode(&bytes).unwrap_err().contains("outside"));
+        assert!(ParentLocator::decode(&bytes).unwrap_err().to_string().contains("outside"));
         bytes.truncate(25);
-        assert!(ParentLocator::decode(&bytes).unwrap_err().contains("1 entries"));
-        assert!(ParentLocator::decode(&[]).unwrap_err().contains("type"));
+        assert!(ParentLocator::decode(&bytes).unwrap_err().to_string().contains("1 entries"));
+        assert!(ParentLocator::decode(&[]).unwrap_err().to_string().contains("type"));
     }
 }

@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use super::MIB;
 use super::bat::{Entry, Shape, State};
 use super::bat_scan::scan;
-use super::container::{Container, Reserved};
+use super::container::{Container, InvalidEntry, Reserved};
 use super::mib_map::MibMap;
 use crate::image::BlockFile;
 use crate::limits::{MAX_VHDX_BAT_SCAN, MAX_VHDX_FILE_LEN};
@@ -76,7 +76,7 @@ impl ContentLayout {
         reserved: &Reserved,
         len: u64,
         most: usize,
-    ) -> io::Result<Result<Vec<u64>, String>> {
+    ) -> io::Result<Result<Vec<u64>, InvalidEntry>> {
         if self.bat.end - self.bat.start > MAX_VHDX_BAT_SCAN || len > MAX_VHDX_FILE_LEN {
             return Ok(Ok(Vec::new()));
         }
@@ -94,8 +94,7 @@ impl ContentLayout {
                 // Report only overlaps between blocks. A block that overlaps a metadata structure is rejected
                 // later, when it is accessed.
                 if !map.take(&range) && counts && reserved.hit(&range).is_none() {
-                    shared =
-                        Some(format!("entry {index} of its table is at {offset}, overlapping another block"));
+                    shared = Some(InvalidEntry::Shared { index, offset });
                     return ControlFlow::Break(());
                 }
             }

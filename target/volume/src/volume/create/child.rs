@@ -5,21 +5,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lunkeep_common::text::escape;
+use lunkeep_common::text::shell;
 use uuid::Uuid;
 
 use crate::backend::file::new_file::{self, Existing, NewFile, RollbackFailed, Swap};
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, host_parents};
-use crate::image::advice::shell;
 use crate::image::vhd::Checksum;
 use crate::image::{
-    Access, BlockFile, ChildOptions, Environment, Format, Lineage, OpenError, OpenErrorKind, chain,
-    unclosed_parent, vhd, vhdx,
+    Access, BlockFile, ChildOptions, Format, Lineage, OpenError, OpenErrorKind, chain, unclosed_parent, vhd,
+    vhdx,
 };
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::settings::paths::real_name;
 use crate::store::snapshots;
 use crate::volume::error::{VolumeError, at};
 use crate::volume::formats;
+use crate::volume::host::environment;
 use crate::volume::images;
 use crate::volume::rules::{altered, dependents};
 
@@ -83,14 +84,13 @@ pub fn refuse_changed_parent(
     ancestors: &[chain::Member],
     lineage: &Lineage,
 ) -> Result<(), OpenError> {
-    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let link = |file: &Arc<dyn BlockFile>| format.link(file).ok().flatten();
     let has_checksum =
         |file: &_| link(file).is_some_and(|link| unclosed_parent::recorded(&link.ids).is_some());
     let error = match format {
-        Format::Vhd => format.open_in(file, Access::ReadOnly, &environment, lineage).err(),
+        Format::Vhd => format.open_in(file, Access::ReadOnly, &environment(), lineage).err(),
         Format::Vhdx if has_checksum(&file) || ancestors.iter().any(|it| has_checksum(&it.file)) => {
-            link(&file).and_then(|link| lineage.open_parent(&link, &environment).err())
+            link(&file).and_then(|link| lineage.open_parent(&link, &environment()).err())
         }
         _ => None,
     };
@@ -116,7 +116,7 @@ pub fn create(
     existing: Existing,
     (is_cancelled, proceed): (&dyn Fn() -> bool, impl FnOnce() -> Result<(), VolumeError>),
 ) -> Result<(u64, Arc<HostFile>), VolumeError> {
-    snapshots::refuse_pending(parent).map_err(VolumeError::Reported)?;
+    snapshots::refuse_pending(parent)?;
     let (size, new) =
         build(path, format, parent, (size, block_size), parents, existing, (Checksum::Now, is_cancelled))?;
     proceed()?;
@@ -144,7 +144,7 @@ fn build(
     existing: Existing,
     (checksum, is_cancelled): (Checksum, &dyn Fn() -> bool),
 ) -> Result<(u64, NewFile), VolumeError> {
-    snapshots::refuse_deleted(parent).map_err(VolumeError::Reported)?;
+    snapshots::refuse_deleted(parent)?;
     recover_parent(parent)?;
     let file = HostFile::open(parent, Access::ReadOnly)?;
     let lineage = parents.lineage(&file).map_err(at(parent))?;
@@ -157,9 +157,8 @@ fn build(
     }
     let host = Arc::new(file);
     let file: Arc<dyn BlockFile> = host.clone();
-    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let disk =
-        format.open_in(Arc::clone(&file), Access::ReadOnly, &environment, &lineage).map_err(at(parent))?;
+        format.open_in(Arc::clone(&file), Access::ReadOnly, &environment(), &lineage).map_err(at(parent))?;
     may_have_child(parent, format, disk.chain_depth())?;
     dependents::record_ancestors(&parents.files.chain(&host, disk.chain_depth()));
     let geometry = disk.geometry();
@@ -207,7 +206,7 @@ fn build(
         vhd::record_parent(&*new.file(), fingerprint).map_err(at(path))?;
     }
     if linkage.is_some() {
-        vhdx::relink(&(new.file() as _), &options.parent, linkage, &environment).map_err(at(path))?;
+        vhdx::relink(&(new.file() as _), &options.parent, linkage, &environment()).map_err(at(path))?;
     }
     Ok((size, new))
 }
@@ -329,12 +328,7 @@ impl Current<'_> {
             // `base` is a snapshot taken for a backup of the image `owner`, which no longer exists. Refuse
             // the reset, because its target is ambiguous: this image may be `owner` renamed, or a clone of
             // `base`.
-            Some(owner) => Err(VolumeError::Reported(format!(
-                "{} is based on {}, which a backup has taken of the missing {}; nothing was changed. If it was renamed, rename it back",
-                self.path.display(),
-                base.display(),
-                owner.display()
-            ))),
+            Some(owner) => Err(VolumeError::OwnerMissing { path: self.path.into(), base, owner }),
             None => Ok(base),
         }
     }

@@ -8,13 +8,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders};
-use crate::image::advice::shell;
+use lunkeep_common::text::shell;
+
+use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::image::qemu::extent_names;
-use crate::image::{Access, BlockFile, Disk, DiskFormat, Environment, Format, QemuFormat};
-use crate::settings::paths::real_name;
-use crate::store::StateLocation;
+use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, QemuFormat};
 use crate::store::backing::{BackingFile, BackingFiles};
+use crate::volume::host::environment;
 
 pub(crate) fn parent_name(file: &HostFile) -> Option<Vec<u8>> {
     let name = |format| DiskFormat::Qemu(format).parent_name(file).ok().flatten();
@@ -55,16 +55,13 @@ fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
     Ok(BackingFiles { files })
 }
 
-/// Records the backing files of the first file in `chain`, which is about to be written. `state` is the state
-/// directory of its LUN.
-pub fn record(chain: &[Arc<HostFile>], state: &Path) -> io::Result<()> {
+/// Records the backing files of the first file in `chain`, which is about to be written.
+pub fn record(chain: &[Arc<HostFile>]) -> io::Result<()> {
     let Some(image) = chain.first() else { return Ok(()) };
-    BackingFiles::remove_copy(state);
     attach(image, &describe(chain)?)
 }
 
 fn attach(image: &HostFile, files: &BackingFiles) -> io::Result<()> {
-    BackingFiles::remove_copy(&StateLocation::BesideImage.folder_of(&real_name(image.path())));
     image.descriptor().upgrade().map_or(Ok(()), |open| files.attach_to(&open))
 }
 
@@ -117,8 +114,7 @@ pub(crate) fn check_chain(chain: &[Arc<HostFile>]) -> Result<(), HostFileError> 
 /// Whether an overlay holds no data, as after its creation or a commit. It is then valid with any backing
 /// file.
 fn is_empty(file: Arc<dyn BlockFile>) -> bool {
-    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     DiskFormat::from(Format::Qcow2)
-        .inspect(&file, Access::ReadOnly, &environment)
+        .inspect(&file, Access::ReadOnly, &environment())
         .is_ok_and(|layout| layout.is_empty)
 }

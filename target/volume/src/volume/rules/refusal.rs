@@ -3,8 +3,9 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use lunkeep_common::text::shell;
+
 use super::Twin;
-use crate::image::advice::shell;
 use crate::settings::paths::real_name;
 use crate::store::StateLocation;
 

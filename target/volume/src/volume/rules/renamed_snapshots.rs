@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use lunkeep_common::text::shell;
+
 use super::dependents::record_file;
-use crate::image::advice::shell;
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::{StateLocation, snapshots};
 

@@ -3,9 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use lunkeep_common::text::shell;
+
 use crate::backend::file::{HostFileError, host_children, host_parents};
 use crate::image::Format;
-use crate::image::advice::shell;
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::StoreError;
 
