@@ -61,7 +61,6 @@
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
-mod compat;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 
@@ -69,17 +68,13 @@ pub mod conformance;
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use cluster::claim::driver::DiskLayout;
-#[doc(hidden)]
-pub use compat::root::*;
 #[doc(inline)]
 pub use lunkeep_initiator_client::api::{Claim, Disk, Error, ErrorKind, Mode, Options, Owner, Standby};
-#[doc(hidden)]
-pub use lunkeep_initiator_client::limits;
 #[cfg(feature = "nbd")]
 #[doc(inline)]
 pub use lunkeep_initiator_client::nbd;
 #[cfg(feature = "cli")]
-use lunkeep_initiator_client::{api, random, tasks};
+use lunkeep_initiator_client::{api, limits, random, tasks};
 #[doc(inline)]
 pub use lunkeep_initiator_client::{block, cluster, iscsi};
 #[cfg(feature = "cli")]

@@ -2,14 +2,10 @@
 //!
 //! This crate is internal to `lunkeep-initiator`, and any release may change it. Depend on that crate instead.
 
-#![allow(rustdoc::private_intra_doc_links, reason = "most of the documentation is for maintainers")]
+#![allow(missing_docs, rustdoc::private_intra_doc_links, reason = "the documentation is for maintainers")]
 #![forbid(unsafe_code)]
 
-#[doc(hidden)]
-pub mod compat;
-#[doc(hidden)]
 pub mod node_daemon;
-#[doc(hidden)]
 pub mod supervisor;
 
 use lunkeep_initiator_client::{block, cluster, iscsi, limits, nbd, tasks};

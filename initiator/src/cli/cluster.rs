@@ -3,15 +3,15 @@
 mod check;
 mod sockets;
 
+use std::fmt::Display;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::net::UnixStream;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::timeout;
 
 use super::failure::{Exit, Failure};
@@ -20,6 +20,7 @@ use crate::limits::CONTROL_LIMIT;
 use crate::node_daemon::control::{AdminCommand, Reply, Request};
 use crate::node_daemon::journal::Entry;
 use crate::node_daemon::status::{BLOCKED, GroupStatus, Status, UNKNOWN};
+use crate::supervisor::send;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -335,21 +336,16 @@ fn show(status: &Status) {
         _ => "no quorum: only local state is known".to_owned(),
     };
     output::line(format_args!("{}, as {} sees it: {view}", status.cluster, status.node));
-    let mut rows = vec![["NODE".to_owned(), "STATE".to_owned(), String::new(), String::new()]];
+    let mut rows = vec![["NODE", "STATE"].map(str::to_owned)];
     for node in &status.nodes {
         let drained = if node.drained { ", drained" } else { "" };
         let differs = if node.same_configuration { "" } else { ", configuration differs" };
         let state = if node.is_excluded() { "excluded" } else { &node.state };
         let cgroups = if node.cgroups { ", with cgroups" } else { "" };
-        rows.push([
-            node.name.clone(),
-            format!("{state}{drained}{differs}{cgroups}"),
-            String::new(),
-            String::new(),
-        ]);
+        rows.push([node.name.clone(), format!("{state}{drained}{differs}{cgroups}")]);
     }
     table(&rows);
-    let mut rows = vec![["GROUP".to_owned(), "STATE".to_owned(), "NODE".to_owned(), "RESOURCES".to_owned()]];
+    let mut rows = vec![["GROUP", "STATE", "NODE", "RESOURCES"].map(str::to_owned)];
     for group in &status.groups {
         let resources =
             group.resources.iter().map(|resource| format!("{} {}", resource.name, resource.state));
@@ -371,12 +367,13 @@ fn show(status: &Status) {
     check::show_findings(status);
 }
 
-fn table(rows: &[[String; 4]]) {
+fn table<const N: usize>(rows: &[[String; N]]) {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths = [width(0), width(1), width(2)];
-    for [a, b, c, d] in rows {
-        let line = format!("{a:<0$}  {b:<1$}  {c:<2$}  {d}", widths[0], widths[1], widths[2]);
-        output::line(line.trim_end());
+    for row in rows {
+        // The last column may be too wide to pad.
+        let padded =
+            row[..N - 1].iter().enumerate().map(|(column, cell)| format!("{cell:<0$}  ", width(column)));
+        output::line((padded.collect::<String>() + &row[N - 1]).trim_end());
     }
 }
 
@@ -397,13 +394,12 @@ async fn events(path: &Path, json: bool, watch: bool) -> Result<(), Failure> {
 fn show_event(record: Entry) {
     let day = record.time / 1000 % 86400;
     let (hour, minute, second) = (day / 3600, day / 60 % 60, day % 60);
-    let event = serde_json::to_value(record.event).unwrap_or_default();
     let about = [record.group, record.resource].into_iter().flatten().collect::<Vec<_>>().join("/");
     let line = format!(
         "{hour:02}:{minute:02}:{second:02}.{:03} {} {} {about} {}",
         record.time % 1000,
         record.node,
-        event.as_str().unwrap_or_default(),
+        record.event,
         record.detail
     );
     output::line(line.trim_end());
@@ -411,65 +407,52 @@ fn show_event(record: Entry) {
 
 struct Client {
     path: PathBuf,
-    lines: Lines<BufReader<OwnedReadHalf>>,
-    /// Kept open, because closing the write half would end a `--watch` stream.
-    _writer: OwnedWriteHalf,
+    lines: Lines<BufReader<UnixStream>>,
 }
 
 impl Client {
     async fn answer<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Failure> {
-        let at = |error: &dyn std::fmt::Display| Failure {
-            exit: Exit::Unreachable,
-            message: format!("{}: {error}", self.path.display()),
+        let Some(line) = self.lines.next_line().await.map_err(|error| no_answer(&self.path, error))? else {
+            return Ok(None);
         };
-        let Some(line) = self.lines.next_line().await.map_err(|error| at(&error))? else { return Ok(None) };
         match serde_json::from_str(&line) {
             Ok(answer) => Ok(Some(answer)),
             Err(error) => match serde_json::from_str(&line) {
                 Ok(Reply::Refused(reason)) => Err(Failure::local(reason)),
-                _ => Err(at(&format!("incompatible response from the node daemon: {error}"))),
+                _ => {
+                    Err(no_answer(&self.path, format!("incompatible response from the node daemon: {error}")))
+                }
             },
         }
     }
 
     /// Reads a response with a timeout. Use it for requests that a healthy daemon answers immediately.
     async fn prompt<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Failure> {
-        let answer = timeout(2 * CONTROL_LIMIT, self.answer()).await;
-        answer.unwrap_or_else(|_| Err(stuck(&self.path)))
+        let limit = 2 * CONTROL_LIMIT;
+        let stuck = format!("the node daemon did not respond within {} s; try another node", limit.as_secs());
+        timeout(limit, self.answer()).await.unwrap_or_else(|_| Err(no_answer(&self.path, stuck)))
     }
 }
 
-async fn ask(path: &Path, question: &impl Serialize) -> Result<Client, Failure> {
-    let unreachable = |error: &dyn std::fmt::Display| Failure {
+async fn ask(path: &Path, request: &Request) -> Result<Client, Failure> {
+    let connect = async {
+        let mut stream = UnixStream::connect(path).await?;
+        send(&mut stream, request).await?;
+        Ok(Client { path: path.to_owned(), lines: BufReader::new(stream).lines() })
+    };
+    let timed_out = |_| Err(io::Error::other("the connection timed out"));
+    timeout(CONTROL_LIMIT, connect).await.unwrap_or_else(timed_out).map_err(|error| Failure {
         exit: Exit::Unreachable,
         message: format!("cannot connect to a node daemon at {}: {error}", path.display()),
-    };
-    let connected = timeout(CONTROL_LIMIT, async {
-        let (reader, mut writer) = UnixStream::connect(path).await?.into_split();
-        let mut bytes = serde_json::to_vec(question)?;
-        bytes.push(b'\n');
-        writer.write_all(&bytes).await?;
-        Ok::<_, std::io::Error>((reader, writer))
-    });
-    let (reader, writer) = match connected.await {
-        Ok(connected) => connected.map_err(|error| unreachable(&error))?,
-        Err(_) => return Err(unreachable(&"the connection timed out")),
-    };
-    Ok(Client { path: path.to_owned(), lines: BufReader::new(reader).lines(), _writer: writer })
+    })
 }
 
-fn stuck(path: &Path) -> Failure {
-    let limit = 2 * CONTROL_LIMIT.as_secs();
-    let message =
-        format!("{}: the node daemon did not respond within {limit} s; try another node", path.display());
-    Failure { exit: Exit::Unreachable, message }
+fn no_answer(path: &Path, cause: impl Display) -> Failure {
+    Failure { exit: Exit::Unreachable, message: format!("{}: {cause}", path.display()) }
 }
 
 fn silent(path: &Path) -> Failure {
-    Failure {
-        exit: Exit::Unreachable,
-        message: format!("{}: the node daemon closed the connection without responding", path.display()),
-    }
+    no_answer(path, "the node daemon closed the connection without responding")
 }
 
 #[cfg(test)]

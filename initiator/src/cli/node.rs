@@ -1,8 +1,6 @@
 //! `node`, the node daemon, and `guard`, the watchdog process that it starts for each group.
 
-mod resources;
-
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -52,18 +50,17 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     for note in settings::secrets::exposed(&cluster, node) {
         output::note(format_args!("note: {note}"));
     }
-    let folder = folder(&cluster, node, arguments.state.as_deref())?;
-    let mut in_use = preflight::check(&cluster, node, &folder, arguments.name.is_some())?;
+    let folder = arguments.state.clone().or_else(|| state_directory(&cluster, node));
+    let folder =
+        folder.ok_or_else(|| Failure::usage("neither XDG_STATE_HOME nor HOME is set; use --state DIR"))?;
+    let in_use = preflight::check(&cluster, node, &folder, arguments.name.is_some())?;
     if arguments.check {
-        if let Some(address) = cluster.metrics(node) {
-            in_use.extend(preflight::check_metrics(address, arguments.name.is_some())?);
-        }
         for address in in_use {
             output::note(format_args!(
                 "note: {address} is in use, by this node if it is running or by another program"
             ));
         }
-        let findings = resources::check(&cluster, node);
+        let findings = preflight::check_resources(&cluster, node);
         findings.notes.iter().for_each(|note| output::note(format_args!("note: {note}")));
         if !findings.errors.is_empty() {
             findings.errors.iter().for_each(output::error);
@@ -124,14 +121,9 @@ pub(super) fn default_folder() -> Option<PathBuf> {
     from("XDG_STATE_HOME", "lunkeep/node").or_else(|| from("HOME", ".local/state/lunkeep/node"))
 }
 
-fn folder(cluster: &ClusterSettings, node: NodeId, given: Option<&Path>) -> Result<PathBuf, Failure> {
-    if let Some(folder) = given {
-        return Ok(folder.to_owned());
-    }
-    let below = cluster.state.clone().or_else(default_folder);
-    let below =
-        below.ok_or_else(|| Failure::usage("neither XDG_STATE_HOME nor HOME is set; use --state DIR"))?;
-    Ok(below.join(&cluster.name).join(cluster.name_of(node)))
+/// The state directory of a node that runs without `--state`.
+pub(super) fn state_directory(cluster: &ClusterSettings, node: NodeId) -> Option<PathBuf> {
+    Some(cluster.state.clone().or_else(default_folder)?.join(&cluster.name).join(cluster.name_of(node)))
 }
 
 fn show(arguments: &Arguments, cluster: &ClusterSettings, me: NodeId) {

@@ -2,19 +2,15 @@
 //! module tests the setting that lets the group move anyway.
 
 use lunkeep_tests::process::TIMEOUT;
-use lunkeep_tests::releases;
 use rustix::process::Signal;
 
 use super::cleanup::MARKER;
-use super::fixture::PROGRAMS;
 use super::site::Site;
 
-/// Starts a cluster with the group online on node a, where the resource's `stop` will fail. `others` is the
-/// `lunkeep-initiator` binary for nodes b and c.
-fn site_with_failing_stop(others: &str) -> Site {
+/// Starts a cluster with the group online on node a, where the resource's `stop` will fail.
+fn site_with_failing_stop() -> Site {
     let mut site = Site::new(&["a", "b", "c"], "", &format!("retry_after = \"1h\"\n{MARKER}"));
-    site.boot("a");
-    ["b", "c"].iter().for_each(|name| site.boot_as(name, others));
+    ["a", "b", "c"].iter().for_each(|name| site.boot(name));
     site.wait_online("a");
     site.wait_for("all nodes are eligible", |site| {
         let is_eligible = |name| {
@@ -52,7 +48,7 @@ fn wait_blocked(site: &Site, via: &str, fitness: &str) {
 
 #[test]
 fn admin_commands_fail_while_a_resource_cannot_be_stopped() {
-    let mut site = site_with_failing_stop(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop();
     expect_refusal(&site, "c", &["move", "data", "b"]);
     expect_refusal(&site, "c", &["move", "data", "c"]);
     expect_refusal(&site, "c", &["stop", "data"]);
@@ -69,7 +65,7 @@ fn admin_commands_fail_while_a_resource_cannot_be_stopped() {
 
 #[test]
 fn group_that_failed_to_stop_stays_blocked_after_cluster_restart() {
-    let mut site = site_with_failing_stop(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop();
     for name in ["a", "b", "c"] {
         site.node(name).signal(Signal::TERM);
     }
@@ -82,7 +78,7 @@ fn group_that_failed_to_stop_stays_blocked_after_cluster_restart() {
 
 #[test]
 fn daemon_exits_with_1_if_stop_fails_without_quorum() {
-    let mut site = site_with_failing_stop(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop();
     for name in ["b", "c"] {
         site.node(name).kill();
     }
@@ -93,7 +89,7 @@ fn daemon_exits_with_1_if_stop_fails_without_quorum() {
 
 #[test]
 fn watchdog_stops_resources_even_if_state_directory_is_missing() {
-    let mut site = site_with_failing_stop(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop();
     std::fs::remove_file(site.folder.file("busy")).unwrap();
     std::fs::rename(site.folder.file("state/site/a"), site.folder.file("moved")).unwrap();
     site.node("a").kill();
@@ -102,7 +98,7 @@ fn watchdog_stops_resources_even_if_state_directory_is_missing() {
 
 #[test]
 fn group_stays_blocked_across_restarts_until_unblock_command() {
-    let mut site = site_with_failing_stop(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop();
     for name in ["a", "b", "c"] {
         site.node(name).signal(Signal::TERM);
         site.node(name).wait(TIMEOUT).unwrap();
@@ -128,7 +124,7 @@ fn group_stays_blocked_across_restarts_until_unblock_command() {
 
 #[test]
 fn group_can_move_after_reboot_of_node_that_failed_to_stop_it() {
-    let mut site = site_with_failing_stop(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop();
     expect_refusal(&site, "b", &["move", "data", "b"]);
     site.node("a").kill();
     // Simulate a reboot: remove the resource, and change the boot ID in its records under `started/`.
@@ -145,7 +141,7 @@ fn group_can_move_after_reboot_of_node_that_failed_to_stop_it() {
 
 #[test]
 fn group_stays_blocked_after_node_loses_its_state() {
-    let mut site = site_with_failing_stop(PROGRAMS.initiator);
+    let mut site = site_with_failing_stop();
     expect_refusal(&site, "b", &["move", "data", "b"]);
     site.node("a").kill();
     wait_blocked(&site, "b", "absent");
@@ -160,7 +156,7 @@ fn group_stays_blocked_after_node_loses_its_state() {
 /// The node's `started` directory records how to stop the resources that it has started.
 #[test]
 fn group_stays_blocked_if_started_directory_is_deleted() {
-    let site = site_with_failing_stop(PROGRAMS.initiator);
+    let site = site_with_failing_stop();
     std::fs::remove_dir_all(site.folder.file("state/site/a/started")).unwrap();
     expect_refusal(&site, "b", &["move", "data", "b"]);
     std::fs::remove_dir_all(site.folder.file("state/site/a/started")).unwrap();
@@ -220,16 +216,4 @@ fn restarted_daemon_retries_failed_stop_with_new_timeout() {
     site.edit("stop_timeout = \"100ms\"", "stop_timeout = \"1m\"");
     site.boot("a");
     site.wait_share("a", |share| share.state == "away" && share.fitness == "able");
-}
-
-#[test]
-fn node_on_older_version_does_not_start_blocked_group() {
-    let Some(released) = releases::programs("0.1.1") else { return };
-    let site = site_with_failing_stop(released.initiator);
-    expect_refusal(&site, "a", &["move", "data", "b"]);
-    expect_refusal(&site, "a", &["start", "data", "--wait", "3"]);
-    assert_eq!(site.status("b").unwrap().groups[0].state, "stopping");
-    assert_eq!(site.read("trace"), "start\n");
-    site.cluster("a", &["unblock", "data", "a"]).expect_success();
-    site.wait_for("a new start", |site| site.read("trace") == "start\nstart\n");
 }

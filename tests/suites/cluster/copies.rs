@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use lunkeep_initiator::node::status::Status;
+use lunkeep_initiator_node::node_daemon::status::Status;
 use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 
 use super::fixture::{NAMES, PROGRAMS, ThreeNodes, online};

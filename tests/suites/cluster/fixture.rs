@@ -10,9 +10,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lunkeep_initiator::iscsi::engine::state::StateFolder;
-use lunkeep_initiator::node::config;
-use lunkeep_initiator::node::spec::ClusterSpec;
-use lunkeep_initiator::node::status::{GroupStatus, Status};
+use lunkeep_initiator_node::node_daemon::settings::{self, ClusterSettings};
+use lunkeep_initiator_node::node_daemon::status::{GroupStatus, Status};
 use lunkeep_tests::cut_relay::CutRelay;
 use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::programs;
@@ -180,8 +179,8 @@ impl ThreeNodes {
     }
 
     /// Loads a node's configuration.
-    pub(crate) fn spec(&self, name: &str) -> ClusterSpec {
-        config::load(&self.folder.file(&format!("{name}.toml")), Some(name)).unwrap().0
+    pub(crate) fn spec(&self, name: &str) -> ClusterSettings {
+        settings::load(&self.folder.file(&format!("{name}.toml")), Some(name)).unwrap().0
     }
 
     /// Installs a private copy of `lunkeep-initiator`. It replaces any previous copy by rename, as package

@@ -14,7 +14,6 @@ mod processes;
 mod readiness;
 mod redirect;
 mod reinstall;
-mod relay_upgrade;
 mod reload;
 mod restore;
 mod runaways;

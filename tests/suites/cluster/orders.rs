@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use lunkeep_initiator::cluster::keys::NodeId;
-use lunkeep_initiator::node::policy::Wishes;
-use lunkeep_initiator::node::status::Status;
+use lunkeep_initiator_node::node_daemon::policy::DesiredState;
+use lunkeep_initiator_node::node_daemon::status::Status;
 use lunkeep_target::image::BlockFile as _;
 use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::random::{Random, seed};
@@ -24,7 +24,7 @@ fn is_drained(cut: &Cut) -> bool {
     let Some(file) = cut.names.get(FILE) else { return false };
     let mut content = vec![0; usize::try_from(file.len().unwrap()).unwrap()];
     file.read_exact_at(&mut content, 0).unwrap();
-    serde_json::from_slice(&content).is_ok_and(|wishes: Wishes| wishes.drained(NodeId::new(1).unwrap()))
+    serde_json::from_slice(&content).is_ok_and(|wishes: DesiredState| wishes.drained(NodeId::new(1).unwrap()))
 }
 
 /// Writes a cluster configuration. Returns its path and node a's state directory.

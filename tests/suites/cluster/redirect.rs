@@ -11,7 +11,7 @@ use lunkeep_initiator::block::{BlockDevice, Cause, Geometry, Io, IoError};
 use lunkeep_initiator::cluster::keys::{ClaimKey, KeyKind};
 use lunkeep_initiator::cluster::membership::Secret;
 use lunkeep_initiator::nbd::Remote;
-use lunkeep_initiator::node::relay::{self, Plea};
+use lunkeep_initiator_node::node_daemon::relay::{self, ProxyRequest};
 use lunkeep_tests::cut_relay::CutRelay;
 use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::report::{full, skip, table};
@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::fixture::ThreeNodes;
+use super::fixture::{NAMES, ThreeNodes};
 use super::unkillable::Frozen;
 
 const BLOCK: u64 = 512;
@@ -57,7 +57,7 @@ impl Client {
     pub(crate) fn new(socket: &Path) -> Self {
         let runtime = Runtime::new().unwrap();
         let device = runtime.block_on(async {
-            // Leave out the last MiB, which claims of release 0.1.0 reserve.
+            // Leave out the last MiB, which claims with the `last-mib` layout reserve.
             let geometry = Geometry { size: 63 << 20, ..geometry() };
             Remote::connect(UnixStream::connect(socket).await.unwrap(), geometry).await.unwrap()
         });
@@ -279,10 +279,10 @@ fn repeated_redirect_request_is_idempotent() {
     let secret = Secret::new(&owner.name, &std::fs::read(owner.secret_file.as_ref().unwrap()).unwrap());
     let runtime = Runtime::new().unwrap();
     let ask = |over: ClaimKey| {
-        let plea = Plea { node: a.number(), group: "data".into(), lun: 0, over: over.key().0 };
+        let plea = ProxyRequest { node: a.number(), group: "data".into(), lun: 0, over: over.key().0 };
         let network = CutRelay::to(owner.nodes[&b].addresses[0]);
         let (next, way) =
-            runtime.block_on(relay::ask(&[network.portal()], &secret, &plea, geometry())).unwrap();
+            runtime.block_on(relay::ask(&[network.portal()], &secret, &plea, geometry(), None)).unwrap();
         // Simulate a lost response: drop the connection without asking node b to give up its claim.
         network.cut();
         drop(way);
@@ -341,4 +341,21 @@ fn group_with_many_luns_fails_over() {
     let trio = ThreeNodes::relayed_with(8, "path_wait = \"200ms\"\npath_lost = \"move\"");
     trio.relay.cut();
     assert_eq!(trio.wait_for_start(1).node, "b", "{}", trio.diagnostics());
+}
+
+#[test]
+fn group_that_a_reload_has_replaced_is_redirected() {
+    let trio = ThreeNodes::relayed("path_wait = \"200ms\"");
+    for name in NAMES {
+        trio.edit(name, "lun = [{ url", "lun = [{ name = \"renamed\", url");
+        trio.cluster(name, &["reload"]).expect_success();
+    }
+    trio.wait_for_start(1);
+    trio.wait_for("all nodes can run the group", |trio| {
+        let group = trio.status("a").and_then(|status| status.group("data").cloned());
+        group.is_some_and(|group| group.nodes.iter().all(|node| node.fitness == "able"))
+    });
+    trio.cluster("a", &["move", "data", "a"]).expect_success();
+    trio.relay.cut();
+    trio.wait_for("another node relays for a", |trio| trio.group("a").through.is_some());
 }

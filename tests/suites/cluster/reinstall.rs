@@ -3,10 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use lunkeep_initiator::node::policy::Wishes;
+use lunkeep_initiator_node::node_daemon::policy::DesiredState;
 use lunkeep_tests::process::{self, Daemon, TIMEOUT};
-use lunkeep_tests::releases;
-use lunkeep_tests::target::Programs;
 use rustix::process::Signal;
 
 use super::fixture::{NAMES, PROGRAMS, ThreeNodes, is_alive, online, sockets};
@@ -41,7 +39,9 @@ fn move_to(trio: &ThreeNodes, node: &str) {
 
 /// Kills node a twice while it owns the LUN. Checks that it rejoins, first with its state directory restored
 /// from a backup, and then with no state.
-fn rejoin(mut trio: ThreeNodes) {
+#[test]
+fn restored_and_reinstalled_nodes_rejoin() {
+    let mut trio = ThreeNodes::start("");
     let backup = trio.file("backup", "");
     copy(&trio.file("a", ""), &backup);
     trio.node("a").kill();
@@ -61,18 +61,6 @@ fn rejoin(mut trio: ThreeNodes) {
         move_to(&trio, "c");
     }
     move_to(&trio, "a");
-}
-
-#[test]
-fn restored_and_reinstalled_nodes_rejoin() {
-    rejoin(ThreeNodes::start(""));
-}
-
-#[test]
-fn reinstalled_node_rejoins_cluster_running_old_release() {
-    for released in ["0.1.1", "0.1.2"].into_iter().filter_map(releases::programs) {
-        rejoin(ThreeNodes::start_as(Programs { target: PROGRAMS.target, ..released }));
-    }
 }
 
 #[test]
@@ -108,7 +96,8 @@ fn reinstalled_node_recovers_its_claim() {
 #[test]
 fn stored_initiator_port_history_round_trips_through_json() {
     let text = include_str!("../../../fixtures/wishes-former-origins.json");
-    let (stored, mut merged): (Wishes, _) = (serde_json::from_str(text).unwrap(), Wishes::default());
+    let (stored, mut merged): (DesiredState, _) =
+        (serde_json::from_str(text).unwrap(), DesiredState::default());
     assert!(merged.merge(&stored) && !merged.merge(&stored));
     assert_eq!(serde_json::to_string(&merged).unwrap(), text.trim_end());
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use lunkeep_initiator::cluster::membership::Record;
-use lunkeep_initiator::node::status::Status;
+use lunkeep_initiator_node::node_daemon::status::Status;
 use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::target::{Folder, Target};
 use rustix::process::Signal;

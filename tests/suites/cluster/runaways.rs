@@ -4,8 +4,8 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lunkeep_initiator::node::journal::Record;
-use lunkeep_initiator::node::policy::Kind;
+use lunkeep_initiator_node::node_daemon::journal::Entry;
+use lunkeep_initiator_node::node_daemon::policy::EventKind;
 use lunkeep_tests::process::{Daemon, TIMEOUT, send_signal};
 use lunkeep_tests::programs;
 use lunkeep_tests::report::skip;
@@ -67,11 +67,11 @@ impl SingleNode {
     }
 
     /// Waits for the node's first event of this kind, and returns its detail.
-    fn event(&self, kind: Kind) -> String {
+    fn event(&self, kind: EventKind) -> String {
         let end = Instant::now() + TIMEOUT;
         loop {
             let log = std::fs::read_to_string(self.folder.file("state/lone/a/events.jsonl")).unwrap();
-            let mut records = log.lines().filter_map(|line| serde_json::from_str::<Record>(line).ok());
+            let mut records = log.lines().filter_map(|line| serde_json::from_str::<Entry>(line).ok());
             if let Some(record) = records.find(|record| record.event == kind) {
                 return record.detail;
             }
@@ -82,7 +82,7 @@ impl SingleNode {
 
     /// The detail of the node's start event, which says whether it uses cgroups.
     fn cgroup_support(&self) -> String {
-        self.event(Kind::NodeStarted)
+        self.event(EventKind::NodeStarted)
     }
 }
 
@@ -98,7 +98,7 @@ fn orphan_survives_restart(prefix: &[&str], cgroups: bool) -> Option<bool> {
     assert_eq!(detail.starts_with("a cgroup for each group"), cgroups, "{detail}");
     // Wait for the resource's `start` command to finish. Otherwise the command's supervisor would react to
     // the watchdog's death by killing the daemonized process, which this test needs to survive.
-    single.event(Kind::Online);
+    single.event(EventKind::Online);
     // Suspend the daemon first, so that neither it nor the watchdog reacts to the other's death. A suspended
     // watchdog would not do, because it could get SIGCONT when its parent dies (exit(3)).
     node.signal(Signal::STOP);

@@ -6,7 +6,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lunkeep_initiator::node::status::{GroupStatus, Status};
+use lunkeep_initiator_node::node_daemon::status::{GroupStatus, Status};
 use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 use lunkeep_tests::programs;
 use lunkeep_tests::report::{full, skip, table};

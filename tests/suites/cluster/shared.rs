@@ -40,7 +40,7 @@ fn frozen_node_is_fenced_and_rejoins() {
     runs_on(&trio, &["a", "c"]);
     // The cluster has already fenced node b, the lock's holder. Node a must therefore get the lock without
     // fencing b itself.
-    let mut next = trio.lock("a", &["table", "--wait", "60", "--patience", "0", "--", "true"]);
+    let mut next = trio.lock("a", &["table", "--wait", "60", "--holder-timeout", "0", "--", "true"]);
     process::run(&mut next, TIMEOUT * 2).expect_success();
     holder.signal(Signal::CONT);
     assert_eq!(holder.wait(TIMEOUT).and_then(|status| status.code()), Some(10), "{holder}");

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use lunkeep_initiator::node::policy::{Place, Wishes};
-use lunkeep_initiator::node::spec::{Isolated, PathLost};
+use lunkeep_initiator_node::node_daemon::policy::{DesiredState, Place};
+use lunkeep_initiator_node::node_daemon::settings::{Isolated, PathLost};
 use lunkeep_tests::report::full;
 use lunkeep_tests::simulation::runs::{Findings, check_invariants, expect_violation};
 
@@ -104,9 +104,10 @@ fn inject_fault(world: &mut World) {
                 world.failed_paths.extend(paths);
             }
         }
-        6 => world
-            .update_desired(id, |wishes: &mut Wishes| wishes.set_place(&group, Place::On(id.number()), id)),
-        7 => world.update_desired(id, |wishes: &mut Wishes| {
+        6 => world.update_desired(id, |wishes: &mut DesiredState| {
+            wishes.set_place(&group, Place::On(id.number()), id)
+        }),
+        7 => world.update_desired(id, |wishes: &mut DesiredState| {
             let drained = wishes.drained(id);
             wishes.set_drained(id, !drained, id);
         }),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lunkeep_initiator::node::status::{ShareStatus, Status};
+use lunkeep_initiator_node::node_daemon::status::{ShareStatus, Status};
 use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT};
 use lunkeep_tests::target::{Folder, Target};
 
@@ -49,24 +49,25 @@ impl Site {
         Self { nodes: BTreeMap::new(), target, folder, environment: Vec::new(), prefix }
     }
 
-    fn command(&self, name: &str, program: &str) -> Command {
+    fn command(&self, name: &str) -> Command {
         let mut command = Command::new("env");
-        command.args(&self.prefix).args([program, "node", &self.folder.name("site.toml"), "--name", name]);
+        command.args(&self.prefix).args([
+            PROGRAMS.initiator,
+            "node",
+            &self.folder.name("site.toml"),
+            "--name",
+            name,
+        ]);
         command.envs(self.environment.iter().cloned());
         command
     }
 
     pub(crate) fn boot(&mut self, name: &str) {
-        self.boot_as(name, PROGRAMS.initiator);
-    }
-
-    /// Starts a node with another `lunkeep-initiator` binary.
-    pub(crate) fn boot_as(&mut self, name: &str, program: &str) {
-        self.nodes.insert(name.to_owned(), Daemon::start(&mut self.command(name, program)));
+        self.nodes.insert(name.to_owned(), Daemon::start(&mut self.command(name)));
     }
 
     pub(crate) fn check(&self) -> Outcome {
-        process::run(self.command("a", PROGRAMS.initiator).arg("--check"), TIMEOUT)
+        process::run(self.command("a").arg("--check"), TIMEOUT)
     }
 
     /// Runs a shell command in the nodes' namespaces.

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{ChildStdin, Command};
 use std::time::{Duration, Instant};
 
-use lunkeep_initiator::node::status::Status;
+use lunkeep_initiator_node::node_daemon::status::Status;
 use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT, send_signal};
 use lunkeep_tests::report::skip;
 use lunkeep_tests::target::{Folder, Target};

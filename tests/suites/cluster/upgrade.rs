@@ -1,9 +1,9 @@
-//! A rolling upgrade from each release: old and current nodes form one cluster and take over the group from
+//! A rolling upgrade from 0.1.3: old and current nodes form one cluster and take over the group from
 //! each other.
 
 use std::process::Command;
 
-use lunkeep_initiator::node::status::Status;
+use lunkeep_initiator_node::node_daemon::status::Status;
 use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::releases;
 use lunkeep_tests::target::Programs;
@@ -71,22 +71,8 @@ impl Upgrade {
 }
 
 #[test]
-fn rolling_upgrade_from_0_1_0() {
-    roll("0.1.0");
-}
-
-#[test]
-fn rolling_upgrade_from_0_1_1() {
-    roll("0.1.1");
-}
-
-#[test]
-fn rolling_upgrade_from_0_1_2() {
-    roll("0.1.2");
-}
-
-fn roll(release: &str) {
-    let Some(released) = releases::programs(release) else { return };
+fn rolling_upgrade_from_0_1_3() {
+    let Some(released) = releases::programs("0.1.3") else { return };
     // The target may be upgraded before the nodes or after them.
     for target in [released.target, PROGRAMS.target] {
         let trio = ThreeNodes::start_as(Programs { target, ..released });

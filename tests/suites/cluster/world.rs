@@ -1,18 +1,18 @@
-//! A simulated cluster that runs the real `node::policy` against models of everything else: claims, majority
+//! A simulated cluster that runs the real `policy` against models of everything else: claims, majority
 //! views, delayed reports, slow or failing resources, and killed or stopped daemons.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::scsi::persistent::Key;
 use lunkeep_initiator::cluster::keys::{ClaimKey, KeyKind, NodeId};
-use lunkeep_initiator::node::config;
-use lunkeep_initiator::node::policy::{
-    Action, Group, Held, Moment, Phase, Refusal, Report, Share, Situation, Standing, Wishes,
+use lunkeep_initiator_node::node_daemon::outcome::{Exit, ResourceError};
+use lunkeep_initiator_node::node_daemon::policy::{
+    Action, Block, Cleaned, Consequence, DesiredState, Group, Held, Moment, Phase, Refusal, Report, Share,
+    Situation, Standing,
 };
-use lunkeep_initiator::node::spec::{ClusterSpec, Isolated};
+use lunkeep_initiator_node::node_daemon::settings::{self, ClusterSettings, Isolated};
 use lunkeep_tests::random::Random;
 use lunkeep_tests::simulation::{MS, Simulation};
 
@@ -107,7 +107,7 @@ impl Instance {
 struct Node {
     groups: Vec<Group>,
     instances: Vec<Instance>,
-    wishes: Wishes,
+    wishes: DesiredState,
     partition: u64,
     /// When the node last started, failed or changed partition.
     since: u64,
@@ -126,7 +126,7 @@ struct LunState {
 }
 
 pub(crate) struct World {
-    pub(crate) spec: ClusterSpec,
+    pub(crate) spec: ClusterSettings,
     pub(crate) sim: Simulation<Event>,
     nodes: BTreeMap<NodeId, Node>,
     luns: Vec<LunState>,
@@ -189,8 +189,7 @@ impl World {
         let mut sim = Simulation::new(seed, nodes + 1);
         sim.at(STEP, Event::Tick);
         let text = random_config(nodes, groups, &mut sim.random);
-        let mut spec =
-            config::parse("simulated", &text, Path::new("")).unwrap_or_else(|error| panic!("{error}"));
+        let mut spec = settings::parse("simulated", &text).unwrap_or_else(|error| panic!("{error}"));
         if without == Without::TakeoverWait {
             // Use the isolation policy under which a new owner does not wait for the old owner to stop the
             // group.
@@ -248,7 +247,9 @@ impl World {
     /// Models an operator who manually ends the resources that node `id` failed to stop, and then runs
     /// `cluster unblock` on node `via` so that other nodes may start the group.
     pub(crate) fn unblock(&mut self, id: NodeId, number: usize, via: NodeId) {
-        if self.nodes.get_mut(&via).unwrap().wishes.unblock(&format!("g{number}"), id, via) {
+        let group = format!("g{number}");
+        let wishes = &mut self.nodes.get_mut(&via).unwrap().wishes;
+        if wishes.block(&group, id) == Block::Active && wishes.set_block(&group, id, Block::Waived, via) {
             self.leftovers.remove(&(id, number));
             self.sim.found.count("unblocked");
         }
@@ -264,7 +265,12 @@ impl World {
         self.leftovers.retain(|_, (names, _)| !names.is_empty());
         let now = self.sim.clock(host(id));
         let group = &mut self.nodes.get_mut(&id).unwrap().groups[number];
-        group.cleaned(now, &left.unwrap_or_default());
+        let failure = |name| Cleaned {
+            resource: Some(name),
+            result: Err(ResourceError::Unkillable),
+            consequence: Consequence::Block,
+        };
+        group.cleaned(now, &left.into_iter().flatten().map(failure).collect::<Vec<_>>());
         group.killed(now);
     }
 
@@ -319,7 +325,7 @@ impl World {
         }
     }
 
-    pub(crate) fn update_desired(&mut self, id: NodeId, update: impl FnOnce(&mut Wishes)) {
+    pub(crate) fn update_desired(&mut self, id: NodeId, update: impl FnOnce(&mut DesiredState)) {
         update(&mut self.nodes.get_mut(&id).unwrap().wishes);
     }
 
@@ -397,10 +403,9 @@ impl World {
         let shares = node.groups.iter().map(|group| (group.spec().name.clone(), group.share(clock)));
         let report = Report {
             standing: Standing::Ready,
-            config: 0,
-            cgroups: false,
             groups: shares.collect(),
             wishes: node.wishes.clone(),
+            ..Report::default()
         };
         let reports = self.reports.entry(id).or_default();
         reports.push((self.sim.now, report));
@@ -433,7 +438,7 @@ impl World {
             );
         }
         group.plan(now, situation);
-        if let Some(abandon) = group.poll_cleanup() {
+        if let Some(abandon) = group.poll_cleanup().map(|request| request.abandon) {
             self.sim.own(
                 host(id),
                 0..5 * STEP,
@@ -449,7 +454,7 @@ impl World {
         while let Some(action) = self.nodes.get_mut(&id).unwrap().groups[number].poll_action() {
             self.act(id, number, action);
         }
-        while self.nodes.get_mut(&id).unwrap().groups[number].poll_notice().is_some() {}
+        while self.nodes.get_mut(&id).unwrap().groups[number].poll_event().is_some() {}
         // Fail the resource last, because the actions above were decided without knowledge of the failure.
         let instance = &mut self.nodes.get_mut(&id).unwrap().instances[number];
         if break_now && let Some(resource) = instance.running.pop_first() {
@@ -627,16 +632,16 @@ impl World {
                 if *generation == instance.generation && instance.starting.remove(resource) =>
             {
                 instance.running.insert(*resource);
-                group.started(now, *resource, Ok(()));
+                group.started(now, *resource);
             }
             Completion::Failed { resource, generation } if *generation == instance.generation => {
-                group.broke(now, *resource, "it failed")
+                group.failed(now, *resource, &Exit::Code(1).into(), false)
             }
             Completion::Stopped { resource, generation } if *generation == instance.generation => {
                 if self.failing_stops.contains(&(id, number)) {
                     self.leftovers.entry((id, number)).or_default().0.insert(format!("r{resource}"));
                     self.sim.found.count("failed stops");
-                    return group.stopped(now, *resource, Err("it is busy".into()));
+                    return group.stopped(now, *resource, Err(ResourceError::Unkillable));
                 }
                 instance.running.remove(resource);
                 group.stopped(now, *resource, Ok(()));

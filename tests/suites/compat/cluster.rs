@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
 
 use lunkeep_initiator::cluster::membership::Record;
-use lunkeep_initiator::node::journal;
+use lunkeep_initiator_node::node_daemon::journal;
 use lunkeep_tests::process::{Daemon, TIMEOUT};
 use lunkeep_tests::target::{Folder, Programs, Target};
 use rustix::process::Signal;
@@ -134,7 +134,7 @@ fn node_and_coordinator_state_survives_upgrade() {
         let log = || fs::read_to_string(folder.file("state/lab/a/events.jsonl")).unwrap();
         let old_log = log();
         for event in tools::parse(&old_log) {
-            let decoded: journal::Record = serde_json::from_value(event.clone()).unwrap();
+            let decoded: journal::Entry = serde_json::from_value(event.clone()).unwrap();
             assert_includes(&serde_json::to_value(decoded).unwrap(), &event);
         }
         let cluster = Cluster::new(TODAY, &folder);

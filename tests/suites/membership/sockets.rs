@@ -11,7 +11,9 @@ use bytes::Bytes;
 use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::Lun;
 use lunkeep_initiator::cluster::keys::NodeId;
-use lunkeep_initiator::cluster::member::{CoordinatorUnit, Member, MemberConfig, Memory, Snapshot};
+use lunkeep_initiator::cluster::membership::driver::{
+    CoordinatorUnit, Member, MemberConfig, Snapshot, StateFile,
+};
 use lunkeep_initiator::cluster::membership::{Config, QuorumBasis, Record, Secret, Timing};
 use lunkeep_initiator::iscsi::engine::{Config as InitiatorConfig, Identity, Initiator};
 use lunkeep_tests::liar::{Liar, Lie};
@@ -62,7 +64,7 @@ fn start(
         config,
         secret: Secret::new("test", b"secret"),
         addresses: addresses.clone(),
-        memory: Memory::open(&folder.join(format!("node{node}.json")), id(node)).unwrap(),
+        memory: StateFile::open(&folder.join(format!("node{node}.json")), id(node)).unwrap(),
         coordinators,
     })
     .unwrap()

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub const OCF_ERR_ARGS: i32 = 2;
-pub const OCF_ERR_UNIMPLEMENTED: i32 = 3;
+pub(crate) const OCF_ERR_ARGS: i32 = 2;
+pub(crate) const OCF_ERR_UNIMPLEMENTED: i32 = 3;
 const OCF_ERR_PERM: i32 = 4;
 const OCF_ERR_INSTALLED: i32 = 5;
-pub const OCF_ERR_CONFIGURED: i32 = 6;
+pub(crate) const OCF_ERR_CONFIGURED: i32 = 6;
 const OCF_NOT_RUNNING: i32 = 7;
 const OCF_DEGRADED: i32 = 190;
 /// The exit code of `systemctl stop` for a unit that is not loaded (LSB "program is not installed").
@@ -37,9 +37,9 @@ pub enum Agent {
 
 /// The timeouts in an OCF agent's metadata; zero where it gives none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timeouts {
-    pub start: Duration,
-    pub stop: Duration,
+pub(crate) struct Timeouts {
+    pub(crate) start: Duration,
+    pub(crate) stop: Duration,
     pub(crate) monitor: Duration,
 }
 
@@ -50,7 +50,7 @@ impl Timeouts {
 
 /// The purpose for which a command is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
+pub(crate) enum Operation {
     /// The long-running process of a `run` resource.
     Run,
     Start,
@@ -104,17 +104,18 @@ impl Agent {
         }
     }
 
-    /// The name of an exit code.
-    pub(crate) const fn meaning(self, code: i32) -> Option<&'static str> {
-        Some(match (self, code) {
-            (Self::Ocf, OCF_ERR_ARGS) => "invalid parameter",
-            (Self::Ocf, OCF_ERR_UNIMPLEMENTED) => "unimplemented",
-            (Self::Ocf, OCF_ERR_PERM) => "insufficient privileges",
-            (Self::Ocf, OCF_ERR_INSTALLED) => "not installed",
-            (Self::Ocf, OCF_ERR_CONFIGURED) => "not configured",
-            (Self::Ocf, OCF_NOT_RUNNING) => "not running",
-            _ => return None,
-        })
+    /// Words an exit code, with its name if it has one.
+    pub(crate) fn describe(self, code: i32) -> String {
+        let meaning = match (self, code) {
+            (Self::Ocf, OCF_ERR_ARGS) => " (invalid parameter)",
+            (Self::Ocf, OCF_ERR_UNIMPLEMENTED) => " (unimplemented)",
+            (Self::Ocf, OCF_ERR_PERM) => " (insufficient privileges)",
+            (Self::Ocf, OCF_ERR_INSTALLED) => " (not installed)",
+            (Self::Ocf, OCF_ERR_CONFIGURED) => " (not configured)",
+            (Self::Ocf, OCF_NOT_RUNNING) => " (not running)",
+            _ => "",
+        };
+        format!("exited with code {code}{meaning}")
     }
 
     /// Environment variables that depend on the operation. An interval of zero marks a probe.

@@ -49,7 +49,7 @@ impl Checks {
             let found = found.clone();
             tasks.spawn(tasks::boxed(async move {
                 loop {
-                    let problem = coordinator.check().await.err();
+                    let problem = coordinator.check().await;
                     found.send_modify(|findings| drop(findings.coordinators.insert(index, problem)));
                     sleep(coordinator.pause()).await;
                 }

@@ -14,6 +14,7 @@ use tokio::task::spawn_blocking;
 
 use super::agent::{Agent, Operation};
 use super::guard::{Guard, Guards, Listener, Record, Step, Stops};
+use super::outcome::ResourceError;
 use super::policy::{Cleaned, Consequence, Moment};
 use super::settings::{self, GroupSettings, Start};
 
@@ -85,11 +86,7 @@ impl Cleanup {
         let is_idle =
             matches!(records, Ok(Ok(records)) if !records.iter().any(|(_, record)| record.is_current()));
         let consequence = if is_idle { Consequence::Ban } else { Consequence::Block };
-        vec![Cleaned {
-            resource: None,
-            result: Err(format!("cannot stop the group's resources: {error}")),
-            consequence,
-        }]
+        vec![Cleaned { resource: None, result: Err(ResourceError::Cleanup(error.to_string())), consequence }]
     }
 
     async fn try_run(self, mut stops: Stops) -> io::Result<Vec<Cleaned>> {
@@ -150,8 +147,8 @@ fn extend_timeout(directory: &Path, path: &Path, timeout: Duration) -> io::Resul
 fn conclude(directory: &Path, mut stops: Stops, abandon: &BTreeSet<String>) -> io::Result<Vec<Cleaned>> {
     let mut failed = Vec::new();
     for (path, record) in Record::list(directory)? {
-        let reason = stops.remove(&record.resource).and_then(Result::err);
-        let reason = reason.unwrap_or_else(|| "its watchdog exited before `stop` had finished".into());
+        let reason =
+            stops.remove(&record.resource).and_then(Result::err).unwrap_or(ResourceError::Interrupted);
         let consequence = consequence(&record, abandon.contains(&record.resource));
         if consequence == Consequence::None {
             Record::remove(&path)?;

@@ -7,15 +7,18 @@ use std::sync::Arc;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::journal::{Entry, Journal};
-use super::status::Status;
+use super::desired_state::Done;
+use super::error::FileError;
+use super::journal::Journal;
+use super::status::{ShareStatus, Status};
 use crate::limits::{CONTROL_CLIENTS_MAX, CONTROL_LIMIT, CONTROL_LINE_MAX};
+use crate::supervisor::send;
 use crate::tasks;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,45 +75,75 @@ pub enum Reply {
     Refused(String),
 }
 
+/// Why a command was not accepted.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Rejection {
+    #[error("this node is shutting down")]
+    ShuttingDown,
+    #[error("this node is not responding, and the command was not accepted; try another node")]
+    Unresponsive,
+    #[error(
+        "{0} has no quorum, and the command was not accepted; use a node that has quorum, or stop this node to stop its groups"
+    )]
+    NoQuorum(String),
+    #[error("there is no {what} {name:?}{hint}")]
+    Unknown { what: &'static str, name: String, hint: String },
+    #[error("{node} is not among the `nodes` of {group}")]
+    NotAllowed { group: String, node: String },
+    #[error("{0} runs on several nodes at once; use `drain` to remove it from one")]
+    Shared(String),
+    /// With the text of [`GroupStatus::explain_block`](super::status::GroupStatus::explain_block).
+    #[error("{0}")]
+    Blocked(String),
+    #[error("{0} is drained; `undrain` it first")]
+    Drained(String),
+    #[error("{node} lacks {group}; give it the same file, and run `cluster reload` there")]
+    NotConfigured { group: String, node: String },
+    #[error("{} cannot run {group}: {} {}", share.name, share.fitness, share.trouble.as_deref().unwrap_or_default())]
+    Unfit { group: String, share: ShareStatus },
+    #[error("{group} is not blocked on {node}")]
+    NotBlocked { group: String, node: String },
+}
+
 /// Reports whether a command has reached stable storage.
-pub type Kept = oneshot::Receiver<Result<(), String>>;
+type Kept = oneshot::Receiver<Result<(), Arc<FileError>>>;
 
 /// Receives the result of a reload.
-pub(crate) type Reloaded = oneshot::Sender<Result<(), String>>;
+pub(super) type Reloaded = oneshot::Sender<Reply>;
 
 /// A command whose client is waiting for the response.
 #[derive(Debug)]
-pub struct PendingCommand {
-    pub command: AdminCommand,
+pub(super) struct PendingCommand {
+    pub(super) command: AdminCommand,
     client: OwnedFd,
-    reply: oneshot::Sender<Result<Kept, String>>,
+    reply: oneshot::Sender<Result<Kept, Rejection>>,
 }
 
 impl PendingCommand {
     /// Accepts the command, and returns a channel for reporting whether it reached stable storage. Returns
     /// `None` if the client has disconnected or timed out. The command must then be discarded, since it could
     /// override a newer command from that client.
-    pub fn accept(self) -> Option<oneshot::Sender<Result<(), String>>> {
+    pub(super) fn accept(self) -> Option<Done> {
         let (done, kept) = oneshot::channel();
         (!is_disconnected(&self.client) && self.reply.send(Ok(kept)).is_ok()).then_some(done)
     }
 
-    pub fn refuse(self, reason: String) {
+    pub(super) fn refuse(self, reason: Rejection) {
         drop(self.reply.send(Err(reason)));
     }
 }
 
 #[derive(Clone)]
-pub struct ControlServer {
-    pub(crate) status: watch::Receiver<Status>,
-    pub(crate) journal: Arc<Journal>,
+pub(super) struct ControlServer {
+    pub(super) status: watch::Receiver<Status>,
+    pub(super) journal: Arc<Journal>,
     /// Sends commands to the daemon.
-    pub(crate) commands: mpsc::Sender<PendingCommand>,
-    pub(crate) reloads: mpsc::Sender<Reloaded>,
+    pub(super) commands: mpsc::Sender<PendingCommand>,
+    pub(super) reloads: mpsc::Sender<Reloaded>,
 }
 
 impl ControlServer {
-    pub async fn serve(self, listener: UnixListener) {
+    pub(super) async fn serve(self, listener: UnixListener) {
         let slots = Arc::new(Semaphore::new(CONTROL_CLIENTS_MAX));
         let mut is_failing = false;
         loop {
@@ -138,20 +171,18 @@ impl ControlServer {
     }
 
     /// Passes a command to the daemon, which must not accept it after `end`.
-    async fn submit(&self, command: AdminCommand, client: OwnedFd, end: Instant) -> Result<Kept, String> {
+    async fn submit(&self, command: AdminCommand, client: OwnedFd, end: Instant) -> Result<Kept, Rejection> {
         let (reply, mut answer) = oneshot::channel();
         let exchange = async {
             self.commands.send(PendingCommand { command, client, reply }).await.ok()?;
             (&mut answer).await.ok()
         };
         if let Ok(exchange) = timeout_at(end, exchange).await {
-            return exchange.unwrap_or_else(|| Err("this node is shutting down".into()));
+            return exchange.unwrap_or(Err(Rejection::ShuttingDown));
         }
         answer.close();
         // Check for a reply once more, in case the daemon accepted the command just as the timeout expired.
-        let stuck =
-            |_| Err("this node is not responding, and the command was not accepted; try another node".into());
-        answer.try_recv().unwrap_or_else(stuck)
+        answer.try_recv().unwrap_or(Err(Rejection::Unresponsive))
     }
 
     async fn client(mut self, stream: UnixStream) -> io::Result<()> {
@@ -179,16 +210,16 @@ impl ControlServer {
                 let client = writer.as_ref().as_fd().try_clone_to_owned()?;
                 let reply = match self.submit(command, client, end).await {
                     Ok(kept) => confirm(kept, end).await,
-                    Err(reason) => Reply::Refused(reason),
+                    Err(reason) => Reply::Refused(reason.to_string()),
                 };
                 send(&mut writer, &reply).await
             }
             Request::Reload => {
                 let (done, result) = oneshot::channel();
                 drop(self.reloads.send(done).await);
-                let result =
-                    result.await.unwrap_or_else(|_| Err("this node cannot reload; restart it".into()));
-                send(&mut writer, &result.map_or_else(Reply::Refused, |()| Reply::Done)).await
+                let reply =
+                    result.await.unwrap_or_else(|_| Reply::Refused(Rejection::ShuttingDown.to_string()));
+                send(&mut writer, &reply).await
             }
             Request::Watch => {
                 let watching = async {
@@ -202,16 +233,13 @@ impl ControlServer {
                 };
                 tokio::select! { result = watching => result, () = left => Ok(()) }
             }
-            Request::Events { follow: false } => {
-                for entry in self.journal.recent() {
-                    send(&mut writer, &entry).await?;
-                }
-                Ok(())
-            }
-            Request::Events { follow: true } => {
-                let (recent, mut feed) = self.journal.subscribe::<Entry>();
+            Request::Events { follow } => {
+                let (recent, mut feed) = self.journal.subscribe();
                 for entry in recent {
                     send(&mut writer, &entry).await?;
+                }
+                if !follow {
+                    return Ok(());
                 }
                 let watching = async {
                     loop {
@@ -232,7 +260,7 @@ impl ControlServer {
 async fn confirm(kept: Kept, end: Instant) -> Reply {
     let trouble = match timeout_at(end, kept).await {
         Ok(Ok(Ok(()))) => return Reply::Done,
-        Ok(Ok(Err(reason))) => reason,
+        Ok(Ok(Err(error))) => error.to_string(),
         Ok(Err(_)) => "it is shutting down".to_owned(),
         Err(_) => "its disk does not respond".to_owned(),
     };
@@ -251,17 +279,10 @@ fn is_disconnected(client: &impl AsFd) -> bool {
     looked.is_ok() && client.revents().contains(PollFlags::HUP)
 }
 
-async fn send(
-    writer: &mut (impl tokio::io::AsyncWrite + Unpin),
-    document: &impl Serialize,
-) -> io::Result<()> {
-    let mut bytes = serde_json::to_vec(document)?;
-    bytes.push(b'\n');
-    writer.write_all(&bytes).await
-}
-
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
     use super::*;
 
     #[tokio::test]

@@ -7,7 +7,6 @@
 //! guard runners, storage ──events──────>┘                     └──> reports, status, event log
 //! ```
 
-mod error;
 mod helper;
 mod orders;
 mod reload;
@@ -23,20 +22,20 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::sync::{broadcast, watch};
 use tokio::time::{MissedTickBehavior, interval};
 
-pub use self::error::EndError;
 use self::helper::Helper;
 use self::slot::{Slot, SlotFactory, names};
 pub use self::start::serve;
 use super::checks::Checks;
 use super::control::PendingCommand;
 use super::desired_state::Keeper;
+pub use super::error::EndError;
 use super::journal::Journal;
 use super::policy::{Absent, Action, Block, DesiredState, EventKind, Moment, Place, Report, Standing};
 use super::readiness::Announcer;
 use super::runner::ResourceEvent;
 use super::settings::ClusterSettings;
 use super::status::Status;
-use super::storage::{Storage, StorageEvent};
+use super::storage::{Command, StorageEvent};
 use super::watchdog::Watchdog;
 use crate::cluster::keys::{EvictionProof, Evidence, NodeId, Origin, Peers};
 use crate::cluster::membership::driver::{Member, Snapshot, now};
@@ -134,8 +133,7 @@ impl Daemon {
             if self.standing == Standing::Leaving && self.slots.iter().all(|slot| slot.group.is_away()) {
                 let waited = now().saturating_sub(*idle_since.get_or_insert_with(now));
                 // Before exiting, wait until the other members know which groups have resources that failed
-                // to stop here. The wait is limited, because nodes of earlier releases never acknowledge that
-                // state.
+                // to stop here. The wait is limited, because a member may hang.
                 if (self.are_blocks_known() || waited >= REPORT_WAIT) && !self.may_miss_block(waited) {
                     return self.report_blocks_at_exit();
                 }
@@ -147,9 +145,7 @@ impl Daemon {
     /// stop fails, this node needs to store the failure. Otherwise it would start the group after a cluster
     /// restart.
     fn may_miss_block(&self, waited: Moment) -> bool {
-        let others = self.view.iter().flat_map(|view| view.members.keys()).filter(|node| **node != self.me);
-        let mut reports = others.filter_map(|node| Some((*node, self.reports.get(node)?.1.as_ref()?)));
-        reports.any(|(node, report)| {
+        self.other_reports().any(|(node, report)| {
             let mut held = report.groups.iter().filter(|(_, share)| share.phase.holds());
             // Wait briefly even if the other node does not report `Leaving`: both nodes may have begun to
             // shut down together, and the other node's updated report may still be in transit.
@@ -175,13 +171,20 @@ impl Daemon {
     /// Whether all other members have received this node's latest `Block` entries, which record the groups
     /// that failed to stop here.
     fn are_blocks_known(&self) -> bool {
+        self.other_reports().all(|(_, report)| self.wishes.blocks_known_to(&report.wishes, self.me))
+    }
+
+    /// The last reports of the other members.
+    fn other_reports(&self) -> impl Iterator<Item = (NodeId, &Report)> {
         let others = self.view.iter().flat_map(|view| view.members.keys()).filter(|node| **node != self.me);
-        let mut reports = others.filter_map(|node| self.reports.get(node)?.1.as_ref());
-        reports.all(|report| self.wishes.blocks_known_to(&report.wishes, self.me))
+        others.filter_map(|node| Some((*node, self.reports.get(node)?.1.as_ref()?)))
     }
 
     async fn kill(&mut self) {
-        self.slots.iter().filter_map(|slot| slot.storage.as_ref()).for_each(Storage::begin_kill);
+        self.slots
+            .iter()
+            .filter_map(|slot| slot.storage.as_ref())
+            .for_each(|storage| storage.send(Command::Killing));
         // Kill the groups in parallel, so that an unkillable process in one group does not delay the others.
         let ends: Vec<_> = self.slots.iter_mut().map(|slot| tasks::spawn(slot.runner.end())).collect();
         for end in ends {
@@ -246,12 +249,13 @@ impl Daemon {
             while let Some(action) = group.poll_action() {
                 match action {
                     Action::Claim { over } => {
-                        storage.claim(over.map(|key| {
+                        let proof = over.map(|key| {
                             let proof =
                                 self.view.as_ref().and_then(|view| view.departure(self.cluster.tag, key));
                             let reason = "its node no longer uses it".to_owned();
                             proof.unwrap_or_else(|| EvictionProof::new(key, Evidence::Cluster { reason }))
-                        }));
+                        });
+                        storage.send(Command::Claim(proof));
                         runner.prepare();
                     }
                     Action::Start { resource } => runner.start(resource),
@@ -259,15 +263,15 @@ impl Daemon {
                     Action::Kill { again } => {
                         runner.kill();
                         if !again {
-                            storage.begin_kill();
+                            storage.send(Command::Killing);
                         }
                     }
-                    Action::Release => storage.release(runner.end()),
-                    Action::Redirect { helper } => storage.redirect(helper),
-                    Action::Recall => storage.recall(),
+                    Action::Release => storage.send(Command::Release(Box::pin(runner.end()))),
+                    Action::Redirect { helper } => storage.send(Command::Redirect(helper)),
+                    Action::Recall => storage.send(Command::Recall),
                     Action::Fence { node } => {
                         let epoch = self.view.as_ref().map_or(0, |view| view.epoch);
-                        storage.fence(node, Evidence::View { epoch });
+                        storage.send(Command::Fence(node, Evidence::View { epoch }));
                     }
                 }
             }
@@ -305,7 +309,6 @@ pub(super) fn initiator_folder(folder: &Path) -> PathBuf {
 }
 
 /// The control socket in a node's state directory.
-#[must_use]
 pub fn control_socket(folder: &Path) -> PathBuf {
     folder.join("control.sock")
 }

@@ -5,6 +5,7 @@
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
@@ -12,23 +13,21 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::daemon::EndError;
+use super::error::{EndError, FileError};
 use super::policy::DesiredState;
 use crate::iscsi::engine::stable_file;
 use crate::tasks;
 
 const RETRY: Duration = Duration::from_secs(1);
 
-type Done = oneshot::Sender<Result<(), String>>;
-type IncomingRequest = (DesiredState, Option<Done>);
+/// Receives the result of a write.
+pub(super) type Done = oneshot::Sender<Result<(), Arc<FileError>>>;
+type Write = (DesiredState, Option<Done>);
 
-pub(super) struct Keeper(UnboundedSender<IncomingRequest>, JoinHandle<()>);
+pub(super) struct Keeper(UnboundedSender<Write>, JoinHandle<()>);
 
 impl Keeper {
     /// Opens the state file, and returns it with the stored state.
-    ///
-    /// # Errors
-    /// As for [`read`].
     pub(super) fn open(folder: &Path) -> Result<(Self, DesiredState), EndError> {
         let before = read(folder)?;
         let (asks, asked) = mpsc::unbounded_channel();
@@ -76,7 +75,7 @@ pub(super) fn read(folder: &Path) -> Result<DesiredState, EndError> {
 
 /// Writes the states received from `asked` to `path`. A failed write is retried every [`RETRY`], and once
 /// more when the channel closes.
-async fn write(path: PathBuf, mut asked: UnboundedReceiver<IncomingRequest>) {
+async fn write(path: PathBuf, mut asked: UnboundedReceiver<Write>) {
     let mut unstored: Option<DesiredState> = None;
     loop {
         let is_retry = unstored.is_some();
@@ -94,7 +93,7 @@ async fn write(path: PathBuf, mut asked: UnboundedReceiver<IncomingRequest>) {
         let (file, content) = (path.clone(), serde_json::to_vec(&wishes));
         let writing = move || stable_file::replace(&file, &content?);
         let Ok(result) = tokio::task::spawn_blocking(writing).await else { return };
-        let result = result.map_err(|error| format!("{}: {error}", path.display()));
+        let result = result.map_err(FileError::at(&path)).map_err(Arc::new);
         match &result {
             Err(error) if !is_retry => {
                 tracing::warn!(%error, "cannot store operator commands and blocks; a restart loses them until a retry succeeds");

@@ -7,7 +7,7 @@ use std::collections::{HashMap, VecDeque};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lunkeep_console::{Queue, Sink};
@@ -33,8 +33,7 @@ pub struct Entry {
     pub detail: String,
 }
 
-/// Serializes event kinds added after 0.1.1 in the `subtype` field, because readers written for 0.1.1 reject
-/// an unknown `event`.
+/// Serializes a kind as `event` and, if it has one, `subtype` (docs/reference/output.md).
 mod kind_fields {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -57,9 +56,6 @@ mod kind_fields {
         Fields::deserialize(deserializer).map(|fields| fields.subtype.unwrap_or(fields.event))
     }
 }
-
-/// Receives each new event, and returns whether it wants more.
-type Subscriber = Box<dyn Fn(Entry) -> bool + Send>;
 
 /// The `tracing` target of events.
 pub const LOG_TARGET: &str = "lunkeep_initiator::events";
@@ -87,7 +83,6 @@ struct Writer {
 #[derive(Default)]
 struct Inner {
     recent: VecDeque<Entry>,
-    subscribers: Vec<Subscriber>,
     /// For each group: the start of the current rate-limit window for program output, and the lines in it.
     output: HashMap<String, (Instant, u32)>,
     /// Events so far, by kind, group and resource.
@@ -142,9 +137,10 @@ impl Inner {
 }
 
 /// The log of one node.
-pub struct Journal {
+pub(super) struct Journal {
     node: String,
     file: Queue<Writer>,
+    feed: broadcast::Sender<Entry>,
     inner: Mutex<Inner>,
 }
 
@@ -153,19 +149,29 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn open(path: &Path, node: &str) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, node: &str) -> io::Result<Self> {
         let file = append(path)?;
         let len = file.metadata()?.len();
         let torn = is_torn(path);
         let writer = Writer { path: path.to_owned(), file, len, torn, is_failing: false };
-        Ok(Self { node: node.to_owned(), file: Queue::new(writer, BACKLOG_MAX), inner: Mutex::default() })
+        let feed = broadcast::Sender::new(JOURNAL_KEPT);
+        Ok(Self {
+            node: node.to_owned(),
+            file: Queue::new(writer, BACKLOG_MAX),
+            feed,
+            inner: Mutex::default(),
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Logs a line of a program's output. Lines beyond [`OUTPUT_LINES_MAX`] in [`OUTPUT_WINDOW`] are only
     /// counted, so that they do not displace other events.
-    pub fn output(&self, group: &str, program: &str, line: String) {
+    pub(super) fn output(&self, group: &str, program: &str, line: String) {
         let (count, dropped) = {
-            let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut inner = self.lock();
             let (since, count) = inner.output.entry(group.to_owned()).or_insert_with(|| (Instant::now(), 0));
             let mut dropped = 0;
             if since.elapsed() >= OUTPUT_WINDOW {
@@ -184,7 +190,7 @@ impl Journal {
     }
 
     /// Logs an event. A failure to write the file is not fatal.
-    pub fn record(
+    pub(super) fn record(
         &self,
         event: EventKind,
         group: Option<&str>,
@@ -200,9 +206,9 @@ impl Journal {
             resource: resource.map(str::to_owned),
             detail: detail.into(),
         };
-        let is_repeat = self.inner.lock().unwrap_or_else(PoisonError::into_inner).note(&record);
+        let is_repeat = self.lock().note(&record);
         log(&record, is_repeat);
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.lock();
         if inner.is_surplus(&record, is_repeat) {
             return;
         }
@@ -212,36 +218,26 @@ impl Journal {
         }
         inner.recent.push_back(record.clone());
         // Notify subscribers while holding the lock, so that a new subscriber gets each event exactly once.
-        inner.subscribers.retain(|subscriber| subscriber(record.clone()));
+        drop(self.feed.send(record));
     }
 
     /// Returns the recent events, and a feed of those that follow.
-    pub fn subscribe<T: From<Entry> + Clone + Send + 'static>(&self) -> (Vec<T>, broadcast::Receiver<T>) {
-        let (sender, feed) = broadcast::channel(JOURNAL_KEPT);
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        inner.subscribers.push(Box::new(move |entry| sender.send(entry.into()).is_ok()));
-        (inner.recent.iter().cloned().map(T::from).collect(), feed)
-    }
-
-    pub(super) fn recent(&self) -> Vec<Entry> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner).recent.iter().cloned().collect()
+    pub(super) fn subscribe(&self) -> (Vec<Entry>, broadcast::Receiver<Entry>) {
+        let inner = self.lock();
+        (inner.recent.iter().cloned().collect(), self.feed.subscribe())
     }
 
     /// The number of events with this kind, group and resource since the daemon started.
     pub(super) fn count(&self, event: EventKind, group: &str, resource: Option<&str>) -> u64 {
         let key = (event, group.to_owned(), resource.map(str::to_owned));
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner).counts.get(&key).copied().unwrap_or(0)
-    }
-
-    /// Waits until all queued events are written to the log file, or until writing stalls.
-    fn flush(&self) {
-        self.file.flush();
+        self.lock().counts.get(&key).copied().unwrap_or(0)
     }
 }
 
 impl Drop for Journal {
+    /// Waits until all queued events are written to the log file, or until writing stalls.
     fn drop(&mut self) {
-        self.flush();
+        self.file.flush();
     }
 }
 
@@ -286,16 +282,11 @@ impl Writer {
     }
 }
 
-/// The name that an event has in JSON.
-pub(super) fn event_name(event: EventKind) -> String {
-    serde_json::to_value(event).unwrap_or_default().as_str().unwrap_or_default().to_owned()
-}
-
 /// Logs an event in the form `GROUP/RESOURCE: EVENT: DETAIL`. Failures are logged as warnings, and progress
 /// events and repeats at debug level.
 fn log(record: &Entry, is_repeat: bool) {
     let subject = [record.group.as_deref(), record.resource.as_deref()].into_iter().flatten();
-    let (subject, event) = (subject.collect::<Vec<_>>().join("/"), event_name(record.event));
+    let (subject, event) = (subject.collect::<Vec<_>>().join("/"), record.event.to_string());
     let parts = [&subject, &event, &record.detail].map(String::as_str);
     let line = parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ");
     match record.event {
@@ -346,9 +337,8 @@ fn append(path: &Path) -> io::Result<File> {
 mod tests {
     use super::*;
 
-    /// Kinds added after release 0.1.1 use an older kind in `event`, and their own name in `subtype`.
     #[test]
-    fn new_event_kinds_are_serialized_backward_compatibly() {
+    fn special_event_kinds_are_serialized_as_subtypes() {
         for (event, fields) in [
             (EventKind::Lost, r#""event":"lost""#),
             (EventKind::WritesLost, r#""event":"lost","subtype":"writes_lost""#),
@@ -379,26 +369,26 @@ mod tests {
         let path = folder.path().join("events.jsonl");
         let journal = Journal::open(&path, "a").unwrap();
         journal.record(EventKind::Online, Some("db"), None, "");
-        let (before, mut feed) = journal.subscribe::<Entry>();
+        let (before, mut feed) = journal.subscribe();
         journal.record(EventKind::Output, Some("db"), Some("server"), "x".repeat(4000));
         assert_eq!((before.len(), feed.try_recv().unwrap().event), (1, EventKind::Output));
-        journal.flush();
+        journal.file.flush();
         let lines = read(&path);
         assert_eq!((&lines[0], lines.len()), (&before[0], 2));
         for _ in 0..OUTPUT_LINES_MAX + 100 {
             journal.output("db", "server", "again".into());
         }
-        let kept = journal.recent();
+        let kept = journal.subscribe().0;
         assert_eq!(kept.len(), 2 + usize::try_from(OUTPUT_LINES_MAX).unwrap());
         assert_eq!(kept[0].event, EventKind::Online);
         for _ in 0..2 * JOURNAL_LEN_MAX / 4000 {
             journal.record(EventKind::Output, None, None, "x".repeat(4000));
-            journal.flush();
+            journal.file.flush();
         }
         let len = |path: &Path| path.metadata().unwrap().len();
         assert!(len(&path) <= JOURNAL_LEN_MAX + 5000);
         assert!(len(&folder.path().join("events.jsonl.old")) <= JOURNAL_LEN_MAX + 5000);
-        assert!(journal.recent().len() <= JOURNAL_KEPT);
+        assert!(journal.subscribe().0.len() <= JOURNAL_KEPT);
     }
 
     #[test]
@@ -423,7 +413,7 @@ mod tests {
             journal.record(EventKind::Refused, Some("db"), None, "x");
         }
         journal.record(EventKind::Refused, Some("db"), None, "y");
-        assert_eq!(journal.recent().len(), 2 * (1 + usize::try_from(RETRIES_STORED).unwrap()) + 1);
+        assert_eq!(journal.subscribe().0.len(), 2 * (1 + usize::try_from(RETRIES_STORED).unwrap()) + 1);
         assert_eq!(journal.count(EventKind::Refused, "db", None), 1001);
     }
 
@@ -435,7 +425,7 @@ mod tests {
         let journal = Journal::open(&path, "a").unwrap();
         fs::remove_file(&path).unwrap();
         journal.record(EventKind::Online, None, None, "");
-        journal.flush();
+        journal.file.flush();
         assert_eq!(read(&path).len(), 1);
     }
 
@@ -450,7 +440,7 @@ mod tests {
         journal.file = Queue::new(writer, 8192);
         (0..100).for_each(|_| journal.record(EventKind::Output, None, None, "x".repeat(4000)));
         journal.record(EventKind::Online, None, None, "");
-        assert_eq!(journal.recent().last().unwrap().event, EventKind::Online);
+        assert_eq!(journal.subscribe().0.last().unwrap().event, EventKind::Online);
         assert!(journal.file.dropped() > 0);
     }
 
@@ -476,9 +466,9 @@ mod tests {
         for _ in 0..2 * JOURNAL_KEPT {
             journal.record(EventKind::Output, Some("db"), Some("server"), "again");
         }
-        let kept = journal.recent();
+        let kept = journal.subscribe().0;
         assert_eq!((kept[0].event, kept.len()), (EventKind::Online, JOURNAL_KEPT));
         (0..JOURNAL_KEPT).for_each(|_| journal.record(EventKind::View, None, None, ""));
-        assert!(journal.recent().iter().all(|record| record.event == EventKind::View));
+        assert!(journal.subscribe().0.iter().all(|record| record.event == EventKind::View));
     }
 }

@@ -4,8 +4,6 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::ready;
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,10 +18,9 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use super::control::ControlServer;
-use super::journal::{Journal, event_name};
+use super::journal::Journal;
 use super::policy::{Eligibility, EventKind, ResourceState};
-use super::status::{BLOCKED, NodeStatus, Readiness, Status, UNKNOWN};
+use super::status::{BLOCKED, GroupStatus, NodeStatus, Readiness, ShareStatus, Status, UNKNOWN};
 use crate::limits::{CONTROL_CLIENTS_MAX, CONTROL_LIMIT};
 
 /// Pause after `accept` has failed, for example for lack of file descriptors.
@@ -48,36 +45,15 @@ const GROUP_EVENTS: [EventKind; 8] = [
 
 /// The data sources of the metrics.
 #[derive(Clone)]
-struct Metrics {
-    status: watch::Receiver<Status>,
-    journal: Arc<Journal>,
-}
-
-/// The listener for a node's `metrics` address, if it has one.
-pub(super) struct Exporter(Option<TcpListener>);
-
-impl Exporter {
-    pub(super) async fn bind(address: Option<SocketAddr>) -> Result<Self, String> {
-        let Some(address) = address else { return Ok(Self(None)) };
-        let listener = TcpListener::bind(address).await.map_err(|error| unavailable(address, &error))?;
-        Ok(Self(Some(listener)))
-    }
-
-    /// Serves the metrics in the background until the returned `JoinSet` is dropped.
-    pub(super) fn start(self, control: &ControlServer) -> JoinSet<()> {
-        let metrics = Metrics { status: control.status.clone(), journal: Arc::clone(&control.journal) };
-        self.0.map(|listener| metrics.serve(listener)).into_iter().collect()
-    }
-}
-
-pub(super) fn unavailable(address: SocketAddr, error: &io::Error) -> String {
-    format!("cannot listen on {address} (`metrics`): {error}")
+pub(super) struct Metrics {
+    pub(super) status: watch::Receiver<Status>,
+    pub(super) journal: Arc<Journal>,
 }
 
 impl Metrics {
     /// Answers `GET /metrics`. At the connection limit the oldest connection is closed, so idle clients
     /// cannot keep a scraper out.
-    async fn serve(self, listener: TcpListener) {
+    pub(super) async fn serve(self, listener: TcpListener) {
         let mut tasks = JoinSet::new();
         let mut open: VecDeque<AbortHandle> = VecDeque::new();
         loop {
@@ -164,35 +140,30 @@ fn groups(text: &mut Text, status: &Status) {
     }
     text.head("group_failover_ready", "gauge", "1 while the group would survive the loss of its owner.");
     for group in &status.groups {
-        let is_ready = group.failover.as_ref().is_some_and(|failover| failover.state == Readiness::Ready);
+        let is_ready = group.failover.state == Readiness::Ready;
         text.value("group_failover_ready", &[("group", &group.name)], u8::from(is_ready));
     }
-    text.head("group_active", "gauge", "1 while the node holds the group.");
-    for group in &status.groups {
-        for node in &group.nodes {
-            let labels = [("group", group.name.as_str()), ("node", &node.name)];
-            text.value("group_active", &labels, u8::from(group.holders().any(|name| name == node.name)));
+    let mut each = |name: &str, about: &str, holds: &dyn Fn(&GroupStatus, &ShareStatus) -> bool| {
+        text.head(name, "gauge", about);
+        for group in &status.groups {
+            for node in &group.nodes {
+                text.value(
+                    name,
+                    &[("group", &group.name), ("node", &node.name)],
+                    u8::from(holds(group, node)),
+                );
+            }
         }
-    }
-    text.head("group_blocked", "gauge", "1 while a failed stop on the node blocks the group.");
-    for group in &status.groups {
-        for node in &group.nodes {
-            let labels = [("group", group.name.as_str()), ("node", &node.name)];
-            text.value("group_blocked", &labels, u8::from(node.state == BLOCKED));
-        }
-    }
-    text.head("group_eligible", "gauge", "1 while the node could run the group.");
-    for group in &status.groups {
-        for node in &group.nodes {
-            let drained = status.nodes.iter().any(|known| known.name == node.name && known.drained);
-            let labels = [("group", group.name.as_str()), ("node", &node.name)];
-            text.value(
-                "group_eligible",
-                &labels,
-                u8::from(node.fitness == Eligibility::Able.name() && !drained),
-            );
-        }
-    }
+    };
+    each("group_active", "1 while the node holds the group.", &|group, node| {
+        group.holders().any(|name| name == node.name)
+    });
+    each("group_blocked", "1 while a failed stop on the node blocks the group.", &|_, node| {
+        node.state == BLOCKED
+    });
+    each("group_eligible", "1 while the node could run the group.", &|_, node| {
+        node.fitness == Eligibility::Able.name() && !status.is_drained(&node.name)
+    });
     text.head("resource_running", "gauge", "1 while the resource runs on the group's node.");
     for group in &status.groups {
         for resource in &group.resources {
@@ -212,7 +183,7 @@ fn counters(text: &mut Text, status: &Status, journal: &Journal) {
     text.head("group_events_total", "counter", "Events of the group on this node.");
     for group in &status.groups {
         for event in GROUP_EVENTS {
-            let labels = [("group", group.name.as_str()), ("event", &event_name(event))];
+            let labels = [("group", group.name.as_str()), ("event", &event.to_string())];
             text.value("group_events_total", &labels, journal.count(event, &group.name, None));
         }
     }

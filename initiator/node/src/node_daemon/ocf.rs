@@ -10,9 +10,19 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::agent::{Agent, Operation, Timeouts};
 use super::guard::Launch;
-use super::settings::{ClusterSettings, ResourceSettings, Start};
+use super::settings::{ClusterSettings, ResourceSettings};
 use crate::cluster::keys::NodeId;
 use crate::limits::{ADVERTISED_TIMEOUT_MAX, CONFIG_LEN_MAX};
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MetadataError {
+    #[error("cannot run its agent: {0}")]
+    Run(#[from] io::Error),
+    #[error("`meta-data` {}", .0.failure())]
+    Failed(Output),
+    #[error("its agent's metadata is not valid XML: {0}")]
+    Xml(#[from] roxmltree::Error),
+}
 
 /// Fills in the advertised timeouts of the agents that `node` may run. A resource whose agent gives no
 /// metadata keeps the defaults.
@@ -30,34 +40,32 @@ pub(super) fn load_timeouts(cluster: &mut ClusterSettings, node: NodeId) {
                     Timeouts::NONE
                 })
             };
-            resource.advertised = *by_program.entry(program(resource)).or_insert_with(query);
+            resource.advertised = *by_program.entry(resource.program().to_owned()).or_insert_with(query);
         }
     }
 }
 
 /// Returns the output of `meta-data`.
-pub fn metadata(resource: &ResourceSettings) -> Result<String, String> {
+pub(super) fn metadata(resource: &ResourceSettings) -> Result<String, MetadataError> {
     // Ignore the resource's `directory`, which may be on the group's storage, and its `user`, since any user
     // may read the metadata.
     let launch = Launch { user: None, directory: None, ..launch(resource, "meta-data") };
-    let output = run(&launch, resource.timeout(Operation::Check))
-        .map_err(|error| format!("cannot run its agent: {error}"))?;
-    if output.code == 0 { Ok(output.stdout) } else { Err(format!("`meta-data` {}", output.failure())) }
+    let output = run(&launch, resource.timeout(Operation::Check))?;
+    if output.code == 0 { Ok(output.stdout) } else { Err(MetadataError::Failed(output)) }
 }
 
-pub fn validate(resource: &ResourceSettings) -> io::Result<Output> {
+pub(super) fn validate(resource: &ResourceSettings) -> io::Result<Output> {
     run(&launch(resource, "validate-all"), resource.timeout(Operation::Check))
 }
 
-pub fn parse(metadata: &str) -> Result<Document<'_>, String> {
+pub(super) fn parse(metadata: &str) -> Result<Document<'_>, MetadataError> {
     let options = ParsingOptions { allow_dtd: true, ..ParsingOptions::default() };
-    Document::parse_with_options(metadata.trim_start(), options)
-        .map_err(|error| format!("its agent's metadata is not valid XML: {error}"))
+    Ok(Document::parse_with_options(metadata.trim_start(), options)?)
 }
 
 /// Reads the timeouts from an agent's metadata. If an action is listed for several roles or depths, its
 /// longest timeout is used.
-pub fn timeouts(metadata: &Document<'_>) -> Timeouts {
+pub(super) fn timeouts(metadata: &Document<'_>) -> Timeouts {
     let of = |name| {
         let actions = metadata.descendants().filter(|node| node.has_tag_name("action"));
         let named = actions.filter(|action| action.attribute("name") == Some(name));
@@ -83,28 +91,22 @@ fn duration(text: &str) -> Option<Duration> {
     )
 }
 
-fn program(resource: &ResourceSettings) -> String {
-    let (Start::Command(words) | Start::Process(words)) = &resource.start;
-    words.first().cloned().unwrap_or_default()
-}
-
 fn launch(resource: &ResourceSettings, action: &str) -> Launch {
-    resource.launch(Operation::Check, &[program(resource), action.to_owned()], &[])
+    resource.launch(Operation::Check, &[resource.program().to_owned(), action.to_owned()], &[])
 }
 
-pub struct Output {
-    pub code: i32,
+#[derive(Debug)]
+pub(super) struct Output {
+    pub(super) code: i32,
     stdout: String,
     stderr: String,
 }
 
 impl Output {
-    pub fn failure(&self) -> String {
-        let meaning =
-            Agent::Ocf.meaning(self.code).map(|meaning| format!(" ({meaning})")).unwrap_or_default();
+    pub(super) fn failure(&self) -> String {
         let stated = self.stderr.lines().rev().find_map(|line| line.strip_prefix("ocf-exit-reason:"));
         let reason = stated.or(self.stderr.lines().last()).map(|reason| format!(": {reason}"));
-        format!("exited with code {}{meaning}{}", self.code, reason.unwrap_or_default())
+        Agent::Ocf.describe(self.code) + &reason.unwrap_or_default()
     }
 }
 

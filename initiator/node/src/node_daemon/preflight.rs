@@ -1,5 +1,7 @@
 //! Checks before a node starts: its state directory, the node number stored there, and its addresses.
 
+mod resources;
+
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::net::UnixStream;
@@ -8,9 +10,11 @@ use std::path::Path;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use super::daemon::{EndError, control_socket, initiator_folder, membership_memory};
+pub use self::resources::{Findings, check_resources};
+use super::daemon::{control_socket, initiator_folder, membership_memory};
 use super::desired_state;
-use super::settings::{ClusterSettings, PathLost};
+use super::error::{EndError, ListenError};
+use super::settings::ClusterSettings;
 use crate::cluster::keys::NodeId;
 use crate::cluster::membership::driver;
 use crate::iscsi::engine::state::StateFolder;
@@ -49,33 +53,32 @@ pub fn check(
         return Ok(Vec::new());
     }
     let mut in_use = Vec::new();
-    let helps = cluster
-        .groups
-        .iter()
-        .any(|group| group.path_lost == PathLost::Redirect && group.nodes.contains(&node));
-    for address in cluster.nodes.get(&node).into_iter().flat_map(|node| &node.addresses) {
+    for address in cluster.addresses(node) {
         let bound = UdpSocket::bind(address)
-            .and_then(|_| if helps { TcpListener::bind(address).map(drop) } else { Ok(()) });
+            .and_then(|_| if cluster.relays(node) { TcpListener::bind(address).map(drop) } else { Ok(()) });
         match bound {
             Err(error) if error.kind() == ErrorKind::AddrInUse => in_use.push(*address),
             // The node runs on another machine, so skip the remaining address and state directory checks.
             Err(error) if elsewhere && error.kind() == ErrorKind::AddrNotAvailable => return Ok(in_use),
-            Err(error) => return Err(EndError::Local(explained(*address, &error))),
+            Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
+                return Err(EndError::Local(format!(
+                    "{address}: this node's configured address does not exist on this host; select the right node with `--name`"
+                )));
+            }
+            Err(error) => return Err(EndError::Local(format!("{address}: {error}"))),
             Ok(()) => {}
         }
     }
     writable(folder)?;
-    Ok(in_use)
-}
-
-/// Like [`check`], but for the `metrics` address. Returns the address if its port is in use.
-pub fn check_metrics(address: SocketAddr, elsewhere: bool) -> Result<Option<SocketAddr>, EndError> {
-    match TcpListener::bind(address) {
-        Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(Some(address)),
-        Err(error) if elsewhere && error.kind() == ErrorKind::AddrNotAvailable => Ok(None),
-        Err(error) => Err(EndError::Local(super::metrics::unavailable(address, &error))),
-        Ok(_) => Ok(None),
+    if let Some(address) = cluster.metrics(node) {
+        match TcpListener::bind(address) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => in_use.push(address),
+            Err(error) if elsewhere && error.kind() == ErrorKind::AddrNotAvailable => {}
+            Err(error) => return Err(EndError::local(ListenError::Metrics(address, error))),
+            Ok(_) => {}
+        }
     }
+    Ok(in_use)
 }
 
 /// Checks that the directory is writable or can be created.
@@ -91,17 +94,6 @@ fn writable(folder: &Path) -> Result<(), EndError> {
             Err(EndError::of(&message, error == Errno::ACCESS))
         }
         _ => Ok(()),
-    }
-}
-
-fn explained(address: SocketAddr, error: &std::io::Error) -> String {
-    match error.kind() {
-        ErrorKind::AddrNotAvailable => {
-            format!(
-                "{address}: this node's configured address does not exist on this host; select the right node with `--name`"
-            )
-        }
-        _ => format!("{address}: {error}"),
     }
 }
 

@@ -110,10 +110,7 @@ fn without(
         |node: &NodeId| situation.members.get(node).is_some_and(|report| report.coordinators.is_some());
     if !successors.iter().any(has_checked) {
         let unchecked = |node| {
-            format!(
-                "{} has reported no checks; upgrade it if it runs release 0.1.2 or earlier",
-                cluster.name_of(node)
-            )
+            format!("{} has not finished its first checks; ask again in a few seconds", cluster.name_of(node))
         };
         return Failover::without_successor(
             Readiness::Unknown,

@@ -12,7 +12,6 @@ use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::watch;
@@ -22,7 +21,8 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::agent::{Agent, NOT_EXECUTABLE, NOT_FOUND, Operation};
 use super::cleanup::{self, Cleanup};
-use super::guard::{Exit, Guard, Guards, Listener, Record, Run, Stops};
+use super::guard::{Guard, Guards, Listener, Record, Run, Stops};
+use super::outcome::{Exit, ResourceError};
 use super::policy::{Cleaned, CleanupRequest, Moment, can_block};
 use super::settings::{GroupSettings, ResourceSettings, Start};
 use crate::cluster::membership::driver::now;
@@ -31,20 +31,24 @@ use crate::tasks;
 
 /// An event from a group's resources. Each `usize` is a resource's ID, which is its index until a reload.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ResourceEvent {
-    /// An attempt to start the resource has finished.
-    Started(usize, Result<(), String>),
-    /// The resource has exited, or its monitor has failed.
-    Broke(usize, String),
+pub(crate) enum ResourceEvent {
+    Started(usize),
+    /// The resource did not start, has exited, or has failed its monitor. If `permanent`, a retry on this node
+    /// cannot succeed.
+    Failed {
+        id: usize,
+        error: ResourceError,
+        permanent: bool,
+    },
     /// An attempt to stop the resource has finished.
-    Stopped(usize, Result<(), String>),
+    Stopped(usize, Result<(), ResourceError>),
     /// All processes of the group are dead.
     Killed,
 }
 
 /// Sends resource events, each tagged with its group's index and its generation number
 /// ([`ResourceRunner::life`]).
-pub type EventSender = UnboundedSender<(usize, u32, ResourceEvent)>;
+pub(crate) type EventSender = UnboundedSender<(usize, u32, ResourceEvent)>;
 
 /// Whether the group's I/O is paused. Resource tasks use this to ignore `monitor` failures during a pause.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +60,7 @@ struct IoState {
 }
 
 /// The processes of one group.
-pub struct ResourceRunner {
+pub(crate) struct ResourceRunner {
     group: usize,
     spec: Arc<GroupSettings>,
     /// The ID of each resource. Unlike its index, it survives a reload, and so do its task and its events.
@@ -69,8 +73,8 @@ pub struct ResourceRunner {
     guard: Option<Guard>,
     /// Cancelled once all earlier guard processes have exited and their resources have stopped.
     ended: Option<CancellationToken>,
-    /// The directory that records how to stop each resource. If `None`, no `stop` command runs after a kill.
-    records: Option<PathBuf>,
+    /// The directory that records how to stop each resource.
+    records: PathBuf,
     /// Whether the current guard process has started a resource that has a `stop` command.
     has_records: bool,
     cleaned: (UnboundedSender<Vec<Cleaned>>, UnboundedReceiver<Vec<Cleaned>>),
@@ -82,23 +86,21 @@ pub struct ResourceRunner {
     /// By resource ID: a token that is cancelled to stop the resource.
     stops: HashMap<usize, CancellationToken>,
     tasks: Vec<AbortHandle>,
-    /// See [`ResourceRunner::has_failed_permanently`].
-    permanent_failure: HashMap<usize, Arc<AtomicBool>>,
 }
 
 impl ResourceRunner {
     /// Creates the resource runner for the group with index `group`, which is included in each event. `state`
     /// is the node's state directory, where the runner records how to stop each started resource.
-    pub fn for_group(
+    pub(crate) fn new(
         group: usize,
         spec: Arc<GroupSettings>,
-        state: Option<&Path>,
+        state: &Path,
         guards: Guards,
         listener: Listener,
         events: EventSender,
     ) -> Self {
         Self {
-            records: state.map(|state| cleanup::directory(state).join(&spec.name)),
+            records: cleanup::directory(state).join(&spec.name),
             ids: (0..spec.resources.len()).collect(),
             next_id: spec.resources.len(),
             group,
@@ -117,7 +119,6 @@ impl ResourceRunner {
             life: 0,
             stops: HashMap::new(),
             tasks: Vec::new(),
-            permanent_failure: HashMap::new(),
         }
     }
 
@@ -147,7 +148,7 @@ impl ResourceRunner {
     /// when it is run with `environment`. Increments the generation ([`ResourceRunner::life`]), and sends
     /// [`ResourceEvent::Killed`] when done.
     pub(super) fn clean(&mut self, environment: &[(String, String)], request: CleanupRequest) {
-        let ended = self.end_with(self.cleanup(environment, request));
+        let ended = self.end_with(Some(self.cleanup(environment, request)));
         self.report_killed(ended);
     }
 
@@ -162,36 +163,29 @@ impl ResourceRunner {
         self.has_records
     }
 
-    fn cleanup(&self, environment: &[(String, String)], request: CleanupRequest) -> Option<Cleanup> {
+    fn cleanup(&self, environment: &[(String, String)], request: CleanupRequest) -> Cleanup {
         let configured = self.spec.resources.iter().enumerate().filter_map(|(index, resource)| {
             let boot = (request.assume_started && can_block(resource)).then(Record::this_boot);
             Some(Record { boot, ..cleanup::record(&self.spec, index, environment)? })
         });
-        Some(Cleanup {
+        Cleanup {
             group: self.spec.name.clone(),
-            directory: self.records.clone()?,
+            directory: self.records.clone(),
             guards: self.guards.clone(),
             listener: Arc::clone(&self.listener),
             configured: configured.collect(),
             only_if_lost: false,
             abandon: request.abandon,
-        })
-    }
-
-    /// Whether the resource has had a permanent failure since its last start, meaning that a retry on this
-    /// node cannot succeed.
-    pub(super) fn has_failed_permanently(&self, id: usize) -> bool {
-        self.permanent_failure.get(&id).is_some_and(|flag| flag.load(Ordering::Relaxed))
+        }
     }
 
     /// A generation number that each kill increments. Events of earlier generations are obsolete.
-    #[must_use]
-    pub const fn life(&self) -> u32 {
+    pub(crate) const fn life(&self) -> u32 {
         self.life
     }
 
     /// Sets the environment variables for subsequent resource commands.
-    pub fn supply(&mut self, environment: Vec<(String, String)>) {
+    pub(crate) fn supply(&mut self, environment: Vec<(String, String)>) {
         self.environment = environment;
     }
 
@@ -207,7 +201,7 @@ impl ResourceRunner {
     }
 
     /// Extends the guard's lease.
-    pub fn lease(&mut self, until: Moment) {
+    pub(crate) fn lease(&mut self, until: Moment) {
         self.lease = until;
         if let Some(guard) = &self.guard {
             guard.lease(until);
@@ -216,7 +210,7 @@ impl ResourceRunner {
 
     /// Keeps an idle guard process running while the group is not on this node. This speeds up failover,
     /// because starting a guard and moving it into its cgroup takes longer than claiming the LUNs.
-    pub fn rest(&mut self, now: Moment) {
+    pub(crate) fn rest(&mut self, now: Moment) {
         let until = now + GUARD_REST;
         if self.guard.is_none() && now >= self.next_idle_guard_at {
             (self.lease, self.next_idle_guard_at) = (until, now + GUARD_PAUSE);
@@ -228,21 +222,20 @@ impl ResourceRunner {
 
     /// Starts the guard (watchdog) process early, so that it initializes while the LUNs are being claimed.
     /// Does nothing if it is already running.
-    pub fn prepare(&mut self) {
+    pub(crate) fn prepare(&mut self) {
         // Ignore an error here. It is reported later, when a resource needs the guard.
         drop(self.guard());
     }
 
-    /// Starts a resource.
-    pub fn start(&mut self, resource: usize) {
+    pub(crate) fn start(&mut self, resource: usize) {
         let Some(spec) = self.spec.resources.get(resource).cloned() else { return };
         let id = self.id(resource);
         self.stops.remove(&id);
         let guard = match self.guard() {
             Ok(guard) => guard,
             Err(error) => {
-                return self
-                    .report(ResourceEvent::Started(id, Err(format!("cannot start the watchdog: {error}"))));
+                let error = ResourceError::NoGuard(error.to_string());
+                return self.report(ResourceEvent::Failed { id, error, permanent: false });
             }
         };
         let stop = CancellationToken::new();
@@ -251,13 +244,11 @@ impl ResourceRunner {
         // Include the guard process's PID in the stop record's file name. Otherwise a guard that survives
         // from a previous daemon could find the record at a path that it tracks, and stop the newly started
         // resource.
-        let record = self.records.as_ref().zip(record).map(|(directory, record)| {
-            let path = directory.join(format!("{}.{}", spec.name, guard.id()));
+        let record = record.map(|record| {
+            let path = self.records.join(format!("{}.{}", spec.name, guard.id()));
             (path, Record { boot: Some(Record::this_boot()), ..record })
         });
         self.has_records |= record.is_some();
-        let permanent_failure = Arc::default();
-        self.permanent_failure.insert(id, Arc::clone(&permanent_failure));
         let (group, life, events) = (self.group, self.life, self.events.clone());
         let report = move |event| drop(events.send((group, life, event)));
         let task = ResourceTask {
@@ -271,14 +262,14 @@ impl ResourceRunner {
             process: None,
             helper: None,
             is_starting: false,
-            permanent_failure,
+            permanent_failure: false,
         };
         self.tasks.retain(|task| !task.is_finished());
         self.tasks.push(tasks::spawn(task.run(id, stop, report)).abort_handle());
     }
 
     /// Stops a resource, even if it is still starting.
-    pub fn stop(&mut self, resource: usize) {
+    pub(crate) fn stop(&mut self, resource: usize) {
         let id = self.id(resource);
         match self.stops.get(&id) {
             Some(stop) => stop.cancel(),
@@ -288,7 +279,7 @@ impl ResourceRunner {
 
     /// Kills the group's processes and stops its resources. Increments the generation
     /// ([`ResourceRunner::life`]), and sends [`ResourceEvent::Killed`] when done.
-    pub fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         let ended = self.end();
         self.report_killed(ended);
     }
@@ -303,9 +294,9 @@ impl ResourceRunner {
 
     /// Kills the group's processes and stops its resources. The future completes when this and all earlier
     /// kills have finished.
-    pub fn end(&mut self) -> impl Future<Output = ()> + Send + 'static {
+    pub(crate) fn end(&mut self) -> impl Future<Output = ()> + Send + 'static {
         let request = CleanupRequest { assume_started: true, ..CleanupRequest::default() };
-        let cleanup = self.cleanup(&self.environment, request).filter(|_| self.has_records);
+        let cleanup = self.has_records.then(|| self.cleanup(&self.environment, request));
         self.end_with(cleanup.map(|cleanup| Cleanup { only_if_lost: true, ..cleanup }))
     }
 
@@ -352,14 +343,8 @@ impl ResourceRunner {
     }
 
     /// Whether the guard's lease has expired without the guard exiting.
-    #[must_use]
-    pub fn is_stuck(&self, now: Moment) -> bool {
+    pub(crate) fn is_stuck(&self, now: Moment) -> bool {
         self.guard.as_ref().is_some_and(|guard| guard.leased() < now)
-    }
-
-    /// Forgets a guard that has exited by itself.
-    pub fn bereaved(&mut self) {
-        drop(self.end());
     }
 
     fn report(&self, event: ResourceEvent) {
@@ -384,50 +369,47 @@ struct ResourceTask {
     helper: Option<Run>,
     /// Whether the running command is `start`.
     is_starting: bool,
-    permanent_failure: Arc<AtomicBool>,
+    /// A retry on this node cannot succeed.
+    permanent_failure: bool,
 }
 
 impl ResourceTask {
-    async fn run(mut self, place: usize, stop: CancellationToken, report: impl Fn(ResourceEvent)) {
-        let started = tokio::select! {
-            started = self.start() => Some(started),
-            () = stop.cancelled() => None,
-        };
-        if let Some(started) = started {
-            self.has_started = started.is_ok();
-            report(ResourceEvent::Started(place, started));
-            if self.has_started {
-                tokio::select! {
-                    reason = self.watch() => report(ResourceEvent::Broke(place, reason)),
-                    () = stop.cancelled() => {}
-                }
+    async fn run(mut self, id: usize, stop: CancellationToken, report: impl Fn(ResourceEvent) + Sync) {
+        let failed = async {
+            if let Err(error) = self.start().await {
+                return error;
             }
+            self.has_started = true;
+            report(ResourceEvent::Started(id));
+            self.watch().await
+        };
+        tokio::select! {
+            error = failed => report(ResourceEvent::Failed { id, error, permanent: self.permanent_failure }),
+            () = stop.cancelled() => {}
         }
         stop.cancelled().await;
         let mut stopped = self.stop().await;
         if stopped.is_ok() || self.is_assumed_never_started() {
             stopped = stopped.and(self.forget().await);
         }
-        report(ResourceEvent::Stopped(place, stopped));
+        report(ResourceEvent::Stopped(id, stopped));
     }
 
     /// Whether the resource is assumed never to have started, so that a failure of `stop` can be ignored.
     /// Requires that `start` did not succeed, and one of the following: `start` could not be executed, the
     /// failure is permanent, or there is no `monitor` command to detect a partial start.
     fn is_assumed_never_started(&self) -> bool {
-        let unverifiable = self.start_not_run
-            || self.spec.monitor.is_none()
-            || self.permanent_failure.load(Ordering::Relaxed);
+        let unverifiable = self.start_not_run || self.spec.monitor.is_none() || self.permanent_failure;
         !self.has_started && !self.is_starting && matches!(self.spec.start, Start::Command(_)) && unverifiable
     }
 
-    async fn forget(&mut self) -> Result<(), String> {
+    async fn forget(&mut self) -> Result<(), ResourceError> {
         let Some((path, _)) = self.record.take() else { return Ok(()) };
         let removed = spawn_blocking(move || Record::remove(&path)).await;
-        removed.map_err(io::Error::from).flatten().map_err(|error| error.to_string())
+        removed.map_err(io::Error::from).flatten().map_err(|error| ResourceError::Record(error.to_string()))
     }
 
-    async fn start(&mut self) -> Result<(), String> {
+    async fn start(&mut self) -> Result<(), ResourceError> {
         let limit = self.spec.timeout(Operation::Start);
         match self.spec.start.clone() {
             Start::Command(words) => {
@@ -443,18 +425,15 @@ impl ResourceTask {
                 // Save the process handle before waiting for `exec`, so that the resource can be stopped
                 // during the wait.
                 self.process = Some(process.clone());
-                process.began().await.map_err(|exit| exit.to_string())?;
-                match timeout(limit, self.ready()).await {
-                    Ok(ready) => ready,
-                    Err(_) => Err(format!("`monitor` did not succeed within {} s", limit.as_secs())),
-                }
+                process.began().await?;
+                timeout(limit, self.ready()).await.unwrap_or(Err(ResourceError::NotReady(limit)))
             }
         }
     }
 
     /// Repeats the `monitor` command of a `run` resource until it succeeds. Fails if the resource's process
     /// exits first.
-    async fn ready(&mut self) -> Result<(), String> {
+    async fn ready(&mut self) -> Result<(), ResourceError> {
         let Some(words) = self.spec.monitor.clone() else { return Ok(()) };
         let mut process = self.process.clone();
         let ready = async {
@@ -469,7 +448,7 @@ impl ResourceTask {
     }
 
     /// Waits until the resource fails, and returns the reason.
-    async fn watch(&mut self) -> String {
+    async fn watch(&mut self) -> ResourceError {
         let mut process = self.process.clone();
         let failed = async {
             let Some(words) = self.spec.monitor.clone() else { return std::future::pending().await };
@@ -480,7 +459,7 @@ impl ResourceTask {
                 if let Err(reason) = self.command(Operation::Monitor, &words).await
                     && !self.was_paused_since(began).await
                 {
-                    return format!("`monitor`: {reason}");
+                    return ResourceError::Monitor(reason.into());
                 }
             }
         };
@@ -500,23 +479,23 @@ impl ResourceTask {
         let io = *self.io.borrow();
         let was_paused = io.confirmed.is_none() || io.resumed >= began;
         if was_paused {
-            self.permanent_failure.store(false, Ordering::Relaxed);
+            self.permanent_failure = false;
         }
         was_paused
     }
 
-    async fn stop(&mut self) -> Result<(), String> {
+    async fn stop(&mut self) -> Result<(), ResourceError> {
         let limit = self.spec.timeout(Operation::Stop);
         if let Some(mut helper) = self.helper.take() {
             helper.kill();
             // `stop` must not overlap with `start`.
             if self.is_starting && timeout(limit, helper.ended()).await.is_err() {
-                return Err("`start` was killed but has not exited".into());
+                return Err(ResourceError::StartUnkillable);
             }
         }
         let result = match self.spec.stop.clone() {
             Some(words) => {
-                self.command(Operation::Stop, &words).await.map_err(|error| format!("`stop`: {error}"))
+                self.command(Operation::Stop, &words).await.map_err(|error| ResourceError::Stop(error.into()))
             }
             None => Ok(()),
         };
@@ -529,20 +508,20 @@ impl ResourceTask {
             // A process that is blocked on an unreachable LUN cannot exit until its I/O fails. Return an
             // error in that case, so that the daemon kills the whole group and fails the I/O.
             if timeout(limit, process.ended()).await.is_err() {
-                return Err("it was killed but has not exited".into());
+                return Err(ResourceError::Unkillable);
             }
         }
         Ok(())
     }
 
     /// Runs a command to completion, or kills it at its timeout.
-    async fn command(&mut self, operation: Operation, words: &[String]) -> Result<(), String> {
+    async fn command(&mut self, operation: Operation, words: &[String]) -> Result<(), ResourceError> {
         let (agent, limit) = (self.spec.agent, self.spec.timeout(operation));
         let run = self.launch(operation, words);
         let helper = self.helper.insert(run);
         let Ok(exit) = timeout(limit, helper.ended()).await else {
             helper.kill();
-            return Err(format!("it took longer than {} s", limit.as_secs_f32()));
+            return Err(ResourceError::Timeout(limit));
         };
         self.helper = None;
         if operation == Operation::Start {
@@ -555,7 +534,7 @@ impl ResourceTask {
             _ => false,
         };
         if is_permanent && operation != Operation::Stop {
-            self.permanent_failure.store(true, Ordering::Relaxed);
+            self.permanent_failure = true;
         }
         exit.judge(agent, operation)
     }
@@ -569,9 +548,9 @@ impl ResourceTask {
     }
 }
 
-async fn ended(process: &mut Option<Run>) -> String {
+async fn ended(process: &mut Option<Run>) -> ResourceError {
     match process {
-        Some(process) => process.ended().await.to_string(),
+        Some(process) => process.ended().await.into(),
         None => std::future::pending().await,
     }
 }

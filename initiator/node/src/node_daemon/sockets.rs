@@ -14,20 +14,26 @@ use std::path::{Path, PathBuf};
 use rustix::process::geteuid;
 use sha2::{Digest as _, Sha256};
 
+use super::error::{EndError, FileError};
 use crate::limits::SOCKETS_PATH_MAX;
 
 /// Error in preparing the directory for LUN sockets.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SocketsError {
-    /// The directory cannot be created or emptied.
-    #[error("{}: {source}", path.display())]
-    Io { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    File(#[from] FileError),
     /// The path exists but is not a directory of this user.
     #[error("{}: the directory for LUN sockets belongs to another user; remove it, or set TMPDIR", .0.display())]
     Foreign(PathBuf),
     /// No candidate path is usable for a Unix socket.
     #[error("{}: the path of the socket directory is too long or has special characters; set TMPDIR", .0.display())]
     Name(PathBuf),
+}
+
+impl From<SocketsError> for EndError {
+    fn from(error: SocketsError) -> Self {
+        Self::of(&error, !matches!(error, SocketsError::File(_)))
+    }
 }
 
 /// The directory for the node's NBD sockets. It is private to this user, and is removed on drop.
@@ -40,27 +46,23 @@ impl Sockets {
     /// Creates an empty socket directory for the node whose state directory is `state`. No other daemon of
     /// that node may be running.
     pub(super) fn make(state: &Path, temporary: &Path) -> Result<Self, SocketsError> {
-        let at = |path: &Path| {
-            let path = path.to_owned();
-            |source| SocketsError::Io { path, source }
-        };
         // Use absolute paths, because resources may run in a different working directory.
-        let state = std::path::absolute(state).map_err(at(state))?;
-        let temporary = std::path::absolute(temporary).map_err(at(temporary))?;
+        let state = std::path::absolute(state).map_err(FileError::at(state))?;
+        let temporary = std::path::absolute(temporary).map_err(FileError::at(temporary))?;
         let name = Sha256::digest(state.as_os_str().as_bytes());
         let name = data_encoding::HEXLOWER.encode(&name[..8]);
         let path = [state.join("nbd"), temporary.join(format!("lunkeep-node-{name}"))];
         let path = path.into_iter().find(|path| is_usable(path)).ok_or(SocketsError::Name(temporary))?;
         match fs::symlink_metadata(&path) {
             Ok(there) if there.is_dir() && there.uid() == geteuid().as_raw() => {
-                fs::remove_dir_all(&path).map_err(at(&path))?;
+                fs::remove_dir_all(&path).map_err(FileError::at(&path))?;
             }
             Ok(_) => return Err(SocketsError::Foreign(path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(at(&path)(error)),
+            Err(error) => return Err(FileError::at(&path)(error).into()),
         }
         // Fails if another process has created the directory first.
-        DirBuilder::new().mode(0o700).create(&path).map_err(at(&path))?;
+        DirBuilder::new().mode(0o700).create(&path).map_err(FileError::at(&path))?;
         Ok(Self { path })
     }
 

@@ -17,10 +17,8 @@ pub const UNKNOWN: &str = "unknown";
 /// the node on which the stop failed.
 pub const BLOCKED: &str = "blocked";
 
-/// The status of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// The cluster's name.
     pub cluster: String,
     /// The reporting node.
     pub node: String,
@@ -28,18 +26,13 @@ pub struct Status {
     pub quorate: bool,
     /// Number of the view that the majority has agreed on.
     pub view: Option<u64>,
-    /// The nodes of the configuration.
     pub nodes: Vec<NodeStatus>,
-    /// The groups of the configuration.
     pub groups: Vec<GroupStatus>,
 }
 
-/// A node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// The node's name.
     pub name: String,
-    /// The node's number.
     pub id: u16,
     /// `member`, `leaving` or `absent`.
     pub state: String,
@@ -61,10 +54,8 @@ impl NodeStatus {
     }
 }
 
-/// A group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupStatus {
-    /// The group's name.
     pub name: String,
     /// `online`, `starting`, `stopping`, `claiming`, `offline`, `blocked`, `down` after `cluster stop`, or
     /// [`UNKNOWN`].
@@ -83,15 +74,13 @@ pub struct GroupStatus {
     pub resources: Vec<ResourceStatus>,
     /// The nodes that may run it, the preferred first.
     pub nodes: Vec<ShareStatus>,
-    /// Whether it would survive the loss of its owner. Releases up to 0.1.2 do not say.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failover: Option<Failover>,
+    /// Whether it would survive the loss of its owner.
+    pub failover: Failover,
 }
 
 /// A resource on the group's node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceStatus {
-    /// The resource's name.
     pub name: String,
     /// `running`, `starting`, `stopping`, `broken`, `stopped` or [`UNKNOWN`].
     pub state: String,
@@ -100,7 +89,6 @@ pub struct ResourceStatus {
 /// A group's state on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShareStatus {
-    /// The node.
     pub name: String,
     /// `online`, `starting`, `stopping`, `claiming`, `away`, `blocked` or [`UNKNOWN`].
     pub state: String,
@@ -112,7 +100,7 @@ pub struct ShareStatus {
 
 impl Status {
     /// Describes the cluster as `me` sees it.
-    pub fn build(
+    pub(super) fn build(
         spec: &ClusterSettings,
         me: NodeId,
         view: Option<u64>,
@@ -149,8 +137,10 @@ impl Status {
         }
     }
 
-    /// The group with this name.
-    #[must_use]
+    pub fn is_drained(&self, node: &str) -> bool {
+        self.nodes.iter().any(|known| known.name == node && known.drained)
+    }
+
     pub fn group(&self, name: &str) -> Option<&GroupStatus> {
         self.groups.iter().find(|group| group.name == name)
     }
@@ -252,7 +242,7 @@ impl GroupStatus {
                 .map(|node| spec.name_of(node)),
             epoch: there.and_then(|(_, share)| share.epoch),
             moved_to,
-            failover: Some(readiness::predict(spec, group, situation)),
+            failover: readiness::predict(spec, group, situation),
             resources: group.resources.iter().enumerate().map(resource).collect(),
             nodes: group
                 .nodes

@@ -16,7 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 use procfs::process::{MountInfos, Process};
-use procfs::{ProcResult, ProcessCGroups};
+use procfs::{ProcError, ProcessCGroups};
 use rustix::process::Pid;
 
 use super::tree::reap;
@@ -24,9 +24,26 @@ use super::tree::reap;
 /// The file in a node's state directory that holds the cgroup name prefix of the latest daemon instance.
 const PREFIX_FILE: &str = "cgroups";
 
+/// Why the daemon cannot use cgroups.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CgroupError {
+    #[error(transparent)]
+    Proc(#[from] ProcError),
+    #[error("the cgroup of this process is not in a mounted cgroup2 file system")]
+    NotMounted,
+    #[error("cannot get random bytes: {0}")]
+    Random(#[from] getrandom::Error),
+    #[error("{}: {}", .0.display(), .1)]
+    File(PathBuf, io::Error),
+    #[error("the kernel has no `cgroup.kill` (Linux 5.14)")]
+    NoKill,
+    #[error("{} does not allow processes in child cgroups ({})", .0.display(), .1.trim_end())]
+    Threaded(PathBuf, String),
+}
+
 /// Creates the cgroups of one daemon's watchdog processes.
 #[derive(Clone, Debug)]
-pub struct Cgroups {
+pub(crate) struct Cgroups {
     /// The path prefix that all of this daemon's cgroups share.
     prefix: String,
     next: Arc<AtomicU32>,
@@ -34,10 +51,7 @@ pub struct Cgroups {
 
 impl Cgroups {
     /// Kills the cgroups of the last daemon that used the state directory `folder`, and blocks until they are empty.
-    ///
-    /// # Errors
-    /// Fails if cgroup version 2 is not mounted, not writable, or cannot kill.
-    pub fn open(folder: &Path) -> Result<Self, String> {
+    pub(crate) fn open(folder: &Path) -> Result<Self, CgroupError> {
         let memo = folder.join(PREFIX_FILE);
         if let Ok(prefix) = fs::read_to_string(&memo)
             && is_prefix(&prefix)
@@ -47,22 +61,14 @@ impl Cgroups {
             left.iter().for_each(Cgroup::kill);
             left.iter().for_each(Cgroup::end);
         }
-        let at = |path: &Path, error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-        let find = || -> ProcResult<_> {
-            let process = Process::myself()?;
-            Ok(own(&process.cgroups()?, &process.mountinfo()?))
-        };
-        let own = find()
-            .map_err(|error| error.to_string())?
-            .ok_or("the cgroup of this process is not in a mounted cgroup2 file system")?;
-        let run = getrandom::u32().map_err(|error| format!("cannot get random bytes: {error}"))?;
-        let prefix = own.join(format!("lunkeep-{run:08x}-"));
-        let prefix = prefix.to_str().ok_or_else(|| at(&own, &"the name is not valid UTF-8"))?.to_owned();
+        let process = Process::myself()?;
+        let own = own(&process.cgroups()?, &process.mountinfo()?).ok_or(CgroupError::NotMounted)?;
+        let prefix = own.join(format!("lunkeep-{:08x}-", getrandom::u32()?)).display().to_string();
         // Store the name prefix before creating any cgroup, so that the next daemon can find them all after a
         // crash.
-        fs::write(&memo, &prefix).map_err(|error| at(&memo, &error))?;
+        fs::write(&memo, &prefix).map_err(|error| CgroupError::File(memo, error))?;
         let cgroups = Self { prefix, next: Arc::default() };
-        let first = cgroups.create("trial").map_err(|error| at(&own, &error))?;
+        let first = cgroups.create("trial").map_err(|error| CgroupError::File(own.clone(), error))?;
         let fit = first.is_fit(&own);
         first.end();
         fit.map(|()| cgroups)
@@ -158,23 +164,19 @@ impl Cgroup {
     }
 
     /// Checks that processes can be moved into the cgroup and killed there.
-    fn is_fit(&self, above: &Path) -> Result<(), String> {
+    fn is_fit(&self, above: &Path) -> Result<(), CgroupError> {
         if !self.path.join("cgroup.kill").exists() {
-            return Err("the kernel has no `cgroup.kill` (Linux 5.14)".into());
+            return Err(CgroupError::NoKill);
         }
         let kind = fs::read_to_string(self.path.join("cgroup.type")).unwrap_or_default();
         if kind.trim_end() != "domain" {
-            return Err(format!(
-                "{} does not allow processes in child cgroups ({})",
-                above.display(),
-                kind.trim_end()
-            ));
+            return Err(CgroupError::Threaded(above.to_owned(), kind));
         }
         // Moving a process requires write access to `cgroup.procs` of the common ancestor (cgroup-v2.rst,
         // "Delegation Containment").
         let procs = above.join("cgroup.procs");
         let opened = OpenOptions::new().write(true).open(&procs);
-        opened.map(drop).map_err(|error| format!("{}: {error}", procs.display()))
+        opened.map(drop).map_err(|error| CgroupError::File(procs, error))
     }
 }
 

@@ -26,14 +26,7 @@ pub(crate) mod tree;
 
 pub use process::own_program;
 pub(crate) use process::{ignore_signals, serve};
-pub use protocol::{Lease, Request, Status, now};
-pub(crate) use protocol::{Reply, Start, forward, send, standard_input};
+pub use protocol::{Lease, Request, Status, send};
+pub(crate) use protocol::{Reply, Start, forward, standard_input};
 
-/// Quotes text for a POSIX shell.
-pub fn quoted(text: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,+%@".contains(c);
-    if !text.is_empty() && text.chars().all(plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
+pub use crate::cluster::membership::driver::now;

@@ -13,8 +13,9 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, BufReader, Lines};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
-use super::protocol::{Lease, Reply, Request, Start, Status, now, send, standard_input};
+use super::protocol::{Lease, Reply, Request, Start, Status, send, standard_input};
 use super::tree;
+use crate::cluster::membership::driver::now;
 
 /// Maximum sleep between lease checks. Timers stop during a system suspend, but the lease clock keeps
 /// running.

@@ -4,7 +4,6 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -32,7 +31,7 @@ pub enum Request {
     Kill,
 }
 
-/// The times, on the clock of [`now`], at which the supervisor sends SIGTERM and SIGKILL to the process tree
+/// The times, on the clock of [`now`](super::now), at which the supervisor sends SIGTERM and SIGKILL to the process tree
 /// unless the lease is renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
@@ -65,12 +64,6 @@ pub enum Status {
     Signal(i32),
 }
 
-/// Reads the clock used for lease deadlines. All processes share it, and it advances while the machine is
-/// suspended.
-pub fn now() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
-}
-
 /// A duplicate of standard input, which must be a socket. The peer sees end-of-file only when this process exits.
 pub(crate) fn standard_input() -> io::Result<UnixStream> {
     let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
@@ -90,7 +83,8 @@ pub(crate) async fn forward(
     }
 }
 
-pub(crate) async fn send(writer: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+/// Sends `message` as one line of JSON.
+pub async fn send(writer: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');
     writer.write_all(&line).await

@@ -34,12 +34,6 @@ pub(super) async fn run(path: &Path, json: bool, moves: Option<u64>) -> Result<(
         sleep(POLL_PAUSE).await;
         status = current(path).await?;
     }
-    if status.groups.iter().any(|group| group.failover.is_none()) {
-        return Err(Failure::local(format!(
-            "{} runs a release without checks; ask an upgraded node",
-            status.node
-        )));
-    }
     if !json {
         let sound = status.nodes.iter().filter(|node| node.state != "absent" && node.problems.is_empty());
         sound.for_each(|node| output::line(format_args!("{}: no problem found", node.name)));
@@ -80,12 +74,8 @@ pub(super) async fn run(path: &Path, json: bool, moves: Option<u64>) -> Result<(
 }
 
 fn is_sound(status: &Status) -> bool {
-    let is_ready = |group: &GroupStatus| {
-        group
-            .failover
-            .as_ref()
-            .is_some_and(|failover| matches!(failover.state, Readiness::Ready | Readiness::Stopped))
-    };
+    let is_ready =
+        |group: &GroupStatus| matches!(group.failover.state, Readiness::Ready | Readiness::Stopped);
     status.quorate
         && status.groups.iter().all(is_ready)
         && status.nodes.iter().all(|node| node.problems.is_empty())
@@ -93,15 +83,12 @@ fn is_sound(status: &Status) -> bool {
 
 /// Prints each group's readiness with its reasons, and then the nodes' other problems.
 pub(super) fn show_findings(status: &Status) {
-    let failovers = || status.groups.iter().filter_map(|group| Some((&group.name, group.failover.as_ref()?)));
-    for (group, failover) in failovers() {
-        output::line(format_args!("{group}: {failover}"));
+    for GroupStatus { name, failover, .. } in &status.groups {
+        output::line(format_args!("{name}: {failover}"));
         failover.reasons.iter().for_each(|reason| output::line(format_args!("  {reason}")));
     }
-    let problems = status.nodes.iter().flat_map(|node| &node.problems);
-    for problem in
-        problems.filter(|problem| !failovers().any(|(_, failover)| failover.reasons.contains(problem)))
-    {
+    let is_shown = |problem| status.groups.iter().any(|group| group.failover.reasons.contains(problem));
+    for problem in status.nodes.iter().flat_map(|node| &node.problems).filter(|problem| !is_shown(problem)) {
         output::line(format_args!("warning: {problem}"));
     }
 }
@@ -115,10 +102,9 @@ async fn prove(
     json: bool,
 ) -> Result<Vec<Move>, Failure> {
     let name = &group.name;
-    let is_drained = |node: &str| status.nodes.iter().any(|known| known.name == node && known.drained);
     let holders: Vec<_> = group.holders().collect();
     let home = match holders[..] {
-        [home] if group.state == "online" && !is_drained(home) => home,
+        [home] if group.state == "online" && !status.is_drained(home) => home,
         _ => {
             output::note(format_args!(
                 "note: {name} is not moved, because it is not online on exactly one undrained node"
@@ -126,8 +112,11 @@ async fn prove(
             return Ok(Vec::new());
         }
     };
-    let others =
-        group.nodes.iter().map(|share| share.name.as_str()).filter(|node| *node != home && !is_drained(node));
+    let others = group
+        .nodes
+        .iter()
+        .map(|share| share.name.as_str())
+        .filter(|node| *node != home && !status.is_drained(node));
     let mut moves = Vec::new();
     for node in others.chain([home]) {
         let order = AdminCommand::Move { group: name.clone(), node: node.to_owned() };

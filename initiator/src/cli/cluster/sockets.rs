@@ -4,9 +4,9 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use super::super::failure::{Exit, Failure};
-use super::super::node::default_folder;
+use super::super::node::{default_folder, state_directory};
 use crate::node_daemon::daemon::control_socket;
-use crate::node_daemon::settings::{self, LoadError};
+use crate::node_daemon::settings;
 
 /// The configuration file and the state directory in `lunkeep-node.service`.
 const SERVICE_CONFIG: &str = "/etc/lunkeep/cluster.toml";
@@ -14,12 +14,8 @@ const SERVICE_STATE: &str = "/var/lib/lunkeep-node";
 
 /// The sockets of the running daemons of the cluster that `config` describes. Fails if there is none.
 pub(super) fn of_cluster(config: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let text = settings::read(config)?;
-    let directory = config.parent().unwrap_or(Path::new(""));
-    let cluster =
-        settings::parse(&config.display().to_string(), &text, directory).map_err(LoadError::Wrong)?;
-    let parent = cluster.state.clone().or_else(default_folder).map(|state| state.join(&cluster.name));
-    let nodes = parent.iter().flat_map(|parent| cluster.nodes.values().map(|node| parent.join(&node.name)));
+    let cluster = settings::read(config)?;
+    let nodes = cluster.nodes.keys().filter_map(|node| state_directory(&cluster, *node));
     let is_service = config.canonicalize().ok() == Path::new(SERVICE_CONFIG).canonicalize().ok();
     let folders = nodes.chain(is_service.then(|| SERVICE_STATE.into()));
     let sockets: Vec<_> = folders

@@ -1,10 +1,10 @@
 //! Exit codes of `cluster` against a scripted node daemon.
 
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
 
 use super::*;
-use crate::node_daemon::status::ShareStatus;
+use crate::node_daemon::status::{Failover, Readiness, ShareStatus};
 
 /// Builds a cluster status with one resource group, which is in `state` on its only node.
 fn status_with_group(quorate: bool, state: &str) -> Status {
@@ -23,7 +23,7 @@ fn status_with_group(quorate: bool, state: &str) -> Status {
         moved_to: None,
         resources: Vec::new(),
         nodes: vec![share],
-        failover: None,
+        failover: Failover { state: Readiness::Unknown, successors: Vec::new(), reasons: Vec::new() },
     };
     Status { node: "b".into(), quorate, groups: vec![group], ..Status::default() }
 }

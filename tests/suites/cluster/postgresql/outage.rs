@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use lunkeep_initiator::node::journal::Record;
-use lunkeep_initiator::node::policy::Kind;
+use lunkeep_initiator_node::node_daemon::journal::Entry;
+use lunkeep_initiator_node::node_daemon::policy::EventKind;
 
 use super::Fault;
 use super::client::Commit;
@@ -20,20 +20,21 @@ pub(super) struct Outage {
 
 impl Outage {
     /// The longest gap between two commits that ends after `fault`. `events` are those of all nodes.
-    pub(super) fn of(fault: Duration, commits: &[Commit], events: &[Record]) -> Self {
+    pub(super) fn of(fault: Duration, commits: &[Commit], events: &[Entry]) -> Self {
         let gaps = commits.windows(2).map(|pair| (pair[0].at, pair[1].at)).filter(|(_, to)| *to > fault);
         let (from, to) = gaps.max_by_key(|(from, to)| *to - *from).unwrap();
-        let last = |wanted: &dyn Fn(&Record) -> bool| {
+        let last = |wanted: &dyn Fn(&Entry) -> bool| {
             let times =
                 events.iter().filter(|event| wanted(event)).map(|event| Duration::from_millis(event.time));
             times.filter(|time| *time >= fault).max().map(|time| time.clamp(from, to))
         };
-        let of = |kind: Kind, resource: &str| {
+        let of = |kind: EventKind, resource: &str| {
             last(&|event| event.event == kind && event.resource.as_deref() == Some(resource))
         };
-        let said = |text: &str| last(&|event| event.event == Kind::Output && event.detail.contains(text));
-        let ready =
-            of(Kind::Starting, "postgresql").map(|at| at.max(of(Kind::Started, "address").unwrap_or(at)));
+        let said =
+            |text: &str| last(&|event| event.event == EventKind::Output && event.detail.contains(text));
+        let ready = of(EventKind::Starting, "postgresql")
+            .map(|at| at.max(of(EventKind::Started, "address").unwrap_or(at)));
         let shutdown = said("received fast shutdown request").zip(said("database system is shut down"));
         let shutdown = shutdown.map(|(begin, end)| end.min(ready.unwrap_or(to)).saturating_sub(begin));
         Self { total: to - from, postgresql: to - ready.unwrap_or(to) + shutdown.unwrap_or_default() }
@@ -65,7 +66,7 @@ pub(super) fn table(outages: &[(Fault, Outage)], rows: usize) -> String {
 fn outage_time_is_split_between_lunkeep_and_postgresql() {
     let ms = Duration::from_millis;
     let commits = [0, 990, 1010, 3000, 3010].map(|at| Commit { row: at, at: ms(at) });
-    let event = |time, event, resource: &str, detail: &str| Record {
+    let event = |time, event, resource: &str, detail: &str| Entry {
         time,
         node: "a".into(),
         event,
@@ -74,11 +75,11 @@ fn outage_time_is_split_between_lunkeep_and_postgresql() {
         detail: detail.into(),
     };
     let events = [
-        event(500, Kind::Starting, "postgresql", ""),
-        event(1005, Kind::Output, "postgresql", "LOG:  received fast shutdown request"),
-        event(1110, Kind::Output, "postgresql", "LOG:  database system is shut down"),
-        event(2000, Kind::Starting, "postgresql", ""),
-        event(2500, Kind::Started, "address", ""),
+        event(500, EventKind::Starting, "postgresql", ""),
+        event(1005, EventKind::Output, "postgresql", "LOG:  received fast shutdown request"),
+        event(1110, EventKind::Output, "postgresql", "LOG:  database system is shut down"),
+        event(2000, EventKind::Starting, "postgresql", ""),
+        event(2500, EventKind::Started, "address", ""),
     ];
     for (count, postgresql) in [(1, 0), (4, 1100), (5, 600)] {
         let expected = Outage { total: ms(1990), postgresql: ms(postgresql) };

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use lunkeep_initiator::node::journal::Record;
-use lunkeep_initiator::node::status::Status;
+use lunkeep_initiator_node::node_daemon::journal::Entry;
+use lunkeep_initiator_node::node_daemon::status::Status;
 use lunkeep_tests::agents::{Agents, postgresql_bin};
 use lunkeep_tests::foreign;
 use lunkeep_tests::network::{Network, Side};
@@ -189,19 +189,19 @@ impl Rig {
     }
 
     /// The events of all nodes, by time.
-    pub(super) fn events(&self) -> Vec<Record> {
+    pub(super) fn events(&self) -> Vec<Entry> {
         let read =
             |name| std::fs::read_to_string(self.folder.file(name).join("events.jsonl")).unwrap_or_default();
         let logs = NAMES.map(read);
         let lines = logs.iter().flat_map(|log| log.lines());
-        let mut events: Vec<Record> = lines.filter_map(|line| serde_json::from_str(line).ok()).collect();
+        let mut events: Vec<Entry> = lines.filter_map(|line| serde_json::from_str(line).ok()).collect();
         events.sort_by_key(|event| event.time);
         events
     }
 
     pub(super) fn diagnostics(&self) -> String {
         let events = self.events();
-        let line = |Record { time, node, event, resource, detail, .. }: &Record| {
+        let line = |Entry { time, node, event, resource, detail, .. }: &Entry| {
             format!("{time} {node} {event:?} {} {detail}", resource.as_deref().unwrap_or_default())
         };
         let last_words = self.nodes.iter().filter_map(|node| node.log().lines().last().map(str::to_owned));

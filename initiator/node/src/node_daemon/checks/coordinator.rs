@@ -43,8 +43,8 @@ impl Coordinator {
         if self.is_unlisted { self.cluster.heartbeat.min(CHECK_INTERVAL) } else { CHECK_INTERVAL }
     }
 
-    /// Fails with the cause and the remedy.
-    pub(super) async fn check(&mut self) -> Result<(), String> {
+    /// Returns the cause and the remedy if the coordinator is unusable.
+    pub(super) async fn check(&mut self) -> Option<String> {
         self.is_unlisted = false;
         let attempts = async {
             let had_session = self.session.is_some();
@@ -58,8 +58,7 @@ impl Coordinator {
             }
         };
         let problem = match timeout(CHECK_LIMIT, attempts).await {
-            Ok(Ok(None)) => return Ok(()),
-            Ok(Ok(Some(problem))) => problem,
+            Ok(Ok(problem)) => problem?,
             Ok(Err(Error::Command { error, .. })) if error.is_absence() => {
                 "the target has no such LUN; add it, or correct the coordinator's `url`".to_owned()
             }
@@ -73,7 +72,7 @@ impl Coordinator {
                 "it does not answer; check the target and the network".to_owned()
             }
         };
-        Err(format!("coordinator {}: {problem}", self.spec.address()))
+        Some(format!("coordinator {}: {problem}", self.spec.address()))
     }
 
     /// Returns what is wrong with a LUN that answers.

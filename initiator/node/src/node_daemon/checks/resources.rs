@@ -2,17 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use crate::cluster::keys::NodeId;
 use crate::node_daemon::agent::{Agent, Operation};
-use crate::node_daemon::settings::{ClusterSettings, ResourceSettings, Start};
+use crate::node_daemon::settings::{ClusterSettings, ResourceSettings};
 
 /// For each group that `me` may run, the first resource that could not start there.
 pub(super) fn check(cluster: &ClusterSettings, me: NodeId) -> BTreeMap<String, String> {
-    let groups = cluster.groups.iter().filter(|group| group.nodes.contains(&me));
-    let problems = groups.filter_map(|group| {
+    let problems = cluster.groups_of(me).filter_map(|group| {
         let named = |spec: &ResourceSettings| Some(format!("resource {}: {}", spec.name, problem(spec)?));
         Some((group.name.clone(), group.resources.iter().find_map(named)?))
     });
@@ -29,27 +27,17 @@ fn problem(spec: &ResourceSettings) -> Option<String> {
     {
         return Some(format!("{} is missing; create it", directory.display()));
     }
-    let (Start::Command(words) | Start::Process(words)) = &spec.start;
-    let program = words.first().filter(|_| is_independent || spec.agent != Agent::Commands)?;
+    let program = Some(spec.program()).filter(|_| is_independent || spec.agent != Agent::Commands)?;
     (!is_installed(spec, program)).then(|| format!("{program} is missing or not executable; install it"))
 }
 
 /// Searches like execvp(3).
 fn is_installed(spec: &ResourceSettings, program: &str) -> bool {
-    let directory = spec.directory.as_deref().unwrap_or(Path::new(""));
-    let is_executable = |path: &Path| {
-        directory
-            .join(path)
-            .metadata()
-            .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
-    };
-    if program.contains('/') {
-        return is_executable(Path::new(program));
-    }
+    let directory = spec.directory.as_deref().unwrap_or(Path::new("."));
     let configured =
         spec.environment.iter().rfind(|(name, _)| name == "PATH").map(|(_, path)| OsString::from(path));
     let path = configured.or_else(|| std::env::var_os("PATH")).unwrap_or_else(|| "/bin:/usr/bin".into());
-    std::env::split_paths(&path).any(|entry| is_executable(&entry.join(program)))
+    which::which_in(program, Some(path), directory).is_ok()
 }
 
 #[cfg(test)]
@@ -77,7 +65,7 @@ mod tests {
                 lun = [{{ url = "iscsi://10.0.0.9/iqn.2026-11.org.example:t/0" }}]
                 resource = [{{ name = "mount", start = "x" }}, {{ name = "r", {keys} }}]"#
             );
-            let cluster = parse("x", &text, Path::new("")).unwrap();
+            let cluster = parse("x", &text).unwrap();
             let found = check(&cluster, cluster.node("a").unwrap()).remove("g");
             assert_eq!(found.is_some(), expected.is_some(), "{keys}: {found:?}");
             assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()), "{keys}");

@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use super::slot::Slot;
 use crate::cluster::keys::NodeId;
 use crate::cluster::membership::Secret;
+use crate::node_daemon::error::ListenError;
 use crate::node_daemon::relay;
 use crate::node_daemon::settings::{ClusterSettings, PathLost};
 use crate::tasks;
@@ -27,17 +28,14 @@ impl Helper {
     }
 
     /// Binds the ports, if a group of `cluster` needs them and they are not bound yet.
-    pub(super) fn bind(&mut self, cluster: &ClusterSettings, me: NodeId) -> Result<(), String> {
-        let mut groups = cluster.groups.iter().filter(|group| group.nodes.contains(&me));
-        if !self.listeners.is_empty() || !groups.any(|group| group.path_lost == PathLost::Redirect) {
+    pub(super) fn bind(&mut self, cluster: &ClusterSettings, me: NodeId) -> Result<(), ListenError> {
+        if !self.listeners.is_empty() || !cluster.relays(me) {
             return Ok(());
         }
-        let listeners = cluster.nodes.get(&me).into_iter().flat_map(|node| &node.addresses).map(|address| {
+        let listeners = cluster.addresses(me).iter().map(|address| {
             let bound = TcpListener::bind(address)
                 .and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
-            bound.map_err(|error| {
-                format!("cannot listen on TCP port {address} for redirected I/O (`path_lost`): {error}")
-            })
+            bound.map_err(|error| ListenError::Relay(*address, error))
         });
         self.listeners = listeners.collect::<Result<_, _>>()?;
         Ok(())

@@ -4,9 +4,10 @@ use lunkeep_common::config::nearest;
 
 use super::Daemon;
 use crate::cluster::membership::driver::now;
-use crate::node_daemon::control::{AdminCommand, PendingCommand};
+use crate::node_daemon::control::{AdminCommand, PendingCommand, Rejection};
 use crate::node_daemon::policy::{Block, DesiredState, EventKind, Place, UpdateOrigin};
-use crate::node_daemon::status::GroupStatus;
+use crate::node_daemon::settings::GroupSettings;
+use crate::node_daemon::status::{GroupStatus, Status};
 
 impl Daemon {
     pub(super) fn order(&mut self, pending: PendingCommand) {
@@ -33,17 +34,13 @@ impl Daemon {
     }
 
     /// Returns the stored state with the command applied, or the reason for rejecting it.
-    fn apply_command(&self, order: &AdminCommand) -> Result<DesiredState, String> {
+    fn apply_command(&self, order: &AdminCommand) -> Result<DesiredState, Rejection> {
         if self.snapshots.borrow().view().is_none() {
             // A command accepted without quorum could later override a newer command that the majority has
             // accepted.
-            return Err(format!(
-                "{} has no quorum, and the command was not accepted; use a node that has quorum, or stop this node to stop its groups",
-                self.cluster.name_of(self.me)
-            ));
+            return Err(Rejection::NoQuorum(self.cluster.name_of(self.me)));
         }
         let mut wishes = self.wishes.clone();
-        let status = self.status.borrow().clone();
         let (cluster, voice) = (&self.cluster, self.voice());
         let group = |name: &str| {
             let names = cluster.groups.iter().map(|group| group.name.as_str());
@@ -56,38 +53,7 @@ impl Daemon {
         match order {
             AdminCommand::Move { group: name, node: to } => {
                 let (group, id) = (group(name)?, node(to)?);
-                if !group.nodes.contains(&id) {
-                    return Err(format!("{to} is not among the `nodes` of {name}"));
-                }
-                if group.is_shared() {
-                    return Err(format!(
-                        "{name} runs on several nodes at once; use `drain` to remove it from one"
-                    ));
-                }
-                if let Some(reason) = status.group(name).and_then(GroupStatus::explain_block) {
-                    return Err(reason);
-                }
-                let known =
-                    status.group(name).and_then(|group| group.nodes.iter().find(|share| share.name == *to));
-                let drained = status.nodes.iter().any(|node| node.name == *to && node.drained);
-                match known.map(|share| share.fitness.as_str()) {
-                    _ if drained => return Err(format!("{to} is drained; `undrain` it first")),
-                    Some("able") => {}
-                    Some("absent")
-                        if status.nodes.iter().any(|node| node.name == *to && node.state != "absent") =>
-                    {
-                        return Err(format!(
-                            "{to} lacks {name}; give it the same file, and run `cluster reload` there"
-                        ));
-                    }
-                    fitness => {
-                        let trouble = known.and_then(|share| share.trouble.clone()).unwrap_or_default();
-                        return Err(format!(
-                            "{to} cannot run {name}: {} {trouble}",
-                            fitness.unwrap_or("unknown")
-                        ));
-                    }
-                }
+                check_move(&self.status.borrow(), group, to)?;
                 wishes.set_place(name, Place::On(id.number()), voice);
             }
             AdminCommand::Stop { group: name } => {
@@ -99,19 +65,13 @@ impl Daemon {
                 wishes.set_place(name, Place::Anywhere, voice);
                 wishes.pardon(name);
             }
-            AdminCommand::Drain { node: name } => {
-                let id = node(name)?;
-                wishes.set_drained(id, true, voice);
-            }
-            AdminCommand::Undrain { node: name } => {
-                let id = node(name)?;
-                wishes.set_drained(id, false, voice);
-            }
+            AdminCommand::Drain { node: name } => wishes.set_drained(node(name)?, true, voice),
+            AdminCommand::Undrain { node: name } => wishes.set_drained(node(name)?, false, voice),
             AdminCommand::Unblock { group: name, node: on } => {
                 group(name)?;
                 let id = node(on)?;
                 if wishes.block(name, id) != Block::Active {
-                    return Err(format!("{name} is not blocked on {on}"));
+                    return Err(Rejection::NotBlocked { group: name.clone(), node: on.clone() });
                 }
                 wishes.set_block(name, id, Block::Waived, self.me);
             }
@@ -120,7 +80,29 @@ impl Daemon {
     }
 }
 
-fn unknown<'a>(what: &str, name: &str, known: impl Iterator<Item = &'a str>) -> String {
-    let near = nearest::of(name, known).map(|near| format!("; did you mean {near:?}?"));
-    format!("there is no {what} {name:?}{}", near.unwrap_or_default())
+/// Checks that `group` can move to the node called `to`.
+fn check_move(status: &Status, group: &GroupSettings, to: &str) -> Result<(), Rejection> {
+    let name = group.name.clone();
+    let shown = status.group(&name);
+    let Some(share) = shown.and_then(|shown| shown.nodes.iter().find(|share| share.name == to)) else {
+        return Err(Rejection::NotAllowed { group: name, node: to.to_owned() });
+    };
+    if group.is_shared() {
+        return Err(Rejection::Shared(name));
+    }
+    if let Some(reason) = shown.and_then(GroupStatus::explain_block) {
+        return Err(Rejection::Blocked(reason));
+    }
+    let is_present = status.nodes.iter().any(|node| node.name == to && node.state != "absent");
+    match share.fitness.as_str() {
+        _ if status.is_drained(to) => Err(Rejection::Drained(to.to_owned())),
+        "able" => Ok(()),
+        "absent" if is_present => Err(Rejection::NotConfigured { group: name, node: to.to_owned() }),
+        _ => Err(Rejection::Unfit { group: name, share: share.clone() }),
+    }
+}
+
+fn unknown<'a>(what: &'static str, name: &str, known: impl Iterator<Item = &'a str>) -> Rejection {
+    let hint = nearest::of(name, known).map(|near| format!("; did you mean {near:?}?"));
+    Rejection::Unknown { what, name: name.to_owned(), hint: hint.unwrap_or_default() }
 }

@@ -5,25 +5,45 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 use zeroize::Zeroizing;
 
 use super::Daemon;
 use crate::cluster::keys::NodeId;
 use crate::limits::SLOTS_MAX;
-use crate::node_daemon::control::Reloaded;
+use crate::node_daemon::control::{Reloaded, Reply};
+use crate::node_daemon::error::ListenError;
 use crate::node_daemon::journal::LOG_TARGET;
 use crate::node_daemon::ocf;
 use crate::node_daemon::policy::{Block, EventKind, Standing};
-use crate::node_daemon::settings::{self, ClusterSettings, GroupSettings, secrets};
+use crate::node_daemon::settings::secrets::{self, ClusterSecretError};
+use crate::node_daemon::settings::{self, ClusterSettings, GroupSettings, LoadError};
+
+/// Why a reload is refused.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReloadError {
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    #[error(transparent)]
+    Secret(#[from] ClusterSecretError),
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+    #[error("this node is shutting down")]
+    ShuttingDown,
+    #[error("a new cluster secret needs a restart of all nodes")]
+    NewSecret,
+    #[error("a change of {} needs a restart; undo it, or restart the nodes one at a time", .0.join(" and "))]
+    NeedsRestart(Vec<&'static str>),
+    #[error("a failed stop on {node} blocks {group}; keep it on that node until the block has ended")]
+    Blocked { group: String, node: String },
+    #[error("too few initiator ports are free for the new LUNs; restart the nodes one at a time")]
+    NoPorts,
+}
 
 /// A configuration that was read again, and the client that waits for the result.
-pub(super) type Loaded = (Result<ClusterSettings, String>, Option<Reloaded>);
-
-/// Reads the cluster secret.
-pub(super) fn secret(cluster: &ClusterSettings) -> Result<Zeroizing<Vec<u8>>, String> {
-    cluster.secret_file.as_deref().map_or(Ok(Zeroizing::default()), secrets::of_cluster)
-}
+pub(super) type Loaded = (Result<ClusterSettings, ReloadError>, Option<Reloaded>);
 
 /// Reads the file for each signal and request. It is a task of its own, because files and agents can hang.
 pub(super) async fn load(
@@ -43,16 +63,14 @@ pub(super) async fn load(
         let cluster = Arc::clone(&cluster);
         let secret = secret.clone();
         let result = spawn_blocking(move || read(&cluster, me, &secret)).await;
-        drop(loaded.send((result.unwrap_or_else(|error| Err(error.to_string())), client)).await);
+        drop(loaded.send((result.unwrap_or_else(|error| Err(error.into())), client)).await);
     }
 }
 
-fn read(cluster: &ClusterSettings, me: NodeId, known_secret: &[u8]) -> Result<ClusterSettings, String> {
-    let file = cluster.file.as_ref().ok_or("this node has no configuration file")?;
-    let (mut next, node) =
-        settings::load(file, Some(&cluster.name_of(me))).map_err(|error| error.to_string())?;
-    if next.secret_file == cluster.secret_file && *secret(&next)? != known_secret {
-        return Err("a new cluster secret needs a restart of all nodes".to_owned());
+fn read(cluster: &ClusterSettings, me: NodeId, known_secret: &[u8]) -> Result<ClusterSettings, ReloadError> {
+    let (mut next, node) = settings::load(&cluster.file, Some(&cluster.name_of(me)))?;
+    if next.secret_file == cluster.secret_file && *secrets::of_cluster(&next)? != known_secret {
+        return Err(ReloadError::NewSecret);
     }
     ocf::load_timeouts(&mut next, node);
     Ok(next)
@@ -69,20 +87,17 @@ impl Daemon {
         // Let the client's next request see the new status.
         self.decide();
         if let Some(client) = client {
-            drop(client.send(result));
+            drop(client.send(result.map_or_else(Reply::Refused, |()| Reply::Done)));
         }
     }
 
-    fn accept(&mut self, next: ClusterSettings) -> Result<(), String> {
+    fn accept(&mut self, next: ClusterSettings) -> Result<(), ReloadError> {
         if self.standing == Standing::Leaving {
-            return Err("this node is shutting down".to_owned());
+            return Err(ReloadError::ShuttingDown);
         }
         let keys = self.loaded.keys_needing_restart(&next, self.me);
         if !keys.is_empty() {
-            return Err(format!(
-                "a change of {} needs a restart; undo it, or restart the nodes one at a time",
-                keys.join(" and ")
-            ));
+            return Err(ReloadError::NeedsRestart(keys));
         }
         // Dropping a block would let the resource start elsewhere while it may still be active.
         for group in &self.cluster.groups {
@@ -90,16 +105,11 @@ impl Daemon {
                 |node: &NodeId| next.group(&group.name).is_some_and(|group| group.nodes.contains(node));
             let blocks = |node: &NodeId| self.wishes.block(&group.name, *node) == Block::Active;
             if let Some(node) = group.nodes.iter().find(|node| blocks(node) && !remains(node)) {
-                let node = next.name_of(*node);
-                return Err(format!(
-                    "a failed stop on {node} blocks {}; keep it on that node until the block has ended",
-                    group.name
-                ));
+                return Err(ReloadError::Blocked { group: group.name.clone(), node: next.name_of(*node) });
             }
         }
         if !self.has_ports_for(&next) {
-            return Err("too few initiator ports are free for the new LUNs; restart the nodes one at a time"
-                .to_owned());
+            return Err(ReloadError::NoPorts);
         }
         self.helper.bind(&next, self.me)?;
         self.journal.record(

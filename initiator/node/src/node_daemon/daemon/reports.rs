@@ -64,13 +64,8 @@ impl Daemon {
             }
             self.reports.insert(node, (state, report));
         }
-        // Add every node with a valid report to `peers`, even if its initiator port is unknown. Older
-        // releases do not publish their ports.
-        let older =
-            self.reports.iter().filter(|(_, (_, report))| report.is_some()).map(|(node, _)| (*node, None));
-        let known = self.wishes.origins().map(|(node, origin)| (node, Some(origin)));
         self.peers.set_former(self.wishes.former_origins());
-        self.peers.learn(older.chain(known).collect());
+        self.peers.learn(self.wishes.origins().map(|(node, origin)| (node, Some(origin))).collect());
     }
 
     /// Collects the cluster state on which placement decisions are based.
@@ -168,12 +163,10 @@ impl Daemon {
         let view = self.view.as_ref().map(|view| view.epoch);
         let status = Status::build(&self.cluster, self.me, view, &situation, &self.absent);
         for group in status.groups.iter().filter(|_| self.standing == Standing::Ready) {
-            let failover = group.failover.as_ref();
-            let Some(failover) =
-                failover.filter(|failover| self.announcer.is_due(now, &group.name, failover))
-            else {
+            let failover = &group.failover;
+            if !self.announcer.is_due(now, &group.name, failover) {
                 continue;
-            };
+            }
             match failover.state {
                 Readiness::Ready | Readiness::Stopped => {
                     tracing::info!(target: LOG_TARGET, "{}: {failover}", group.name)

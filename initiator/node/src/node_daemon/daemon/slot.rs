@@ -12,8 +12,7 @@ use crate::cluster::keys::NodeId;
 use crate::cluster::membership::driver::now;
 use crate::node_daemon::guard::{Guards, Listener, Record};
 use crate::node_daemon::journal::Journal;
-use crate::node_daemon::policy::group::Group;
-use crate::node_daemon::policy::{Cleaned, EventKind};
+use crate::node_daemon::policy::{Cleaned, EventKind, Group};
 use crate::node_daemon::runner::{EventSender, ResourceEvent, ResourceRunner};
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings};
 use crate::node_daemon::storage::{Storage, StorageContext, StorageEvent};
@@ -61,8 +60,7 @@ impl SlotFactory {
         let ports = port..port.saturating_add(u16::try_from(spec.luns.len()).unwrap_or(u16::MAX));
         let listener = output(&self.journal, &spec.name);
         let events = self.resource_events.clone();
-        let runner =
-            ResourceRunner::for_group(id, spec, Some(&self.folder), self.guards.clone(), listener, events);
+        let runner = ResourceRunner::new(id, spec, &self.folder, self.guards.clone(), listener, events);
         Slot { id, group, runner, storage, ports, disks: BTreeSet::new(), obstacle: None }
     }
 }
@@ -86,24 +84,19 @@ impl Daemon {
             return;
         }
         let now = now();
-        let (ResourceEvent::Started(id, _) | ResourceEvent::Broke(id, _) | ResourceEvent::Stopped(id, _)) =
+        let (ResourceEvent::Started(id) | ResourceEvent::Failed { id, .. } | ResourceEvent::Stopped(id, _)) =
             news
         else {
             if runner.has_records() {
                 return group.abandoned(now, "its watchdog has exited");
             }
-            runner.bereaved();
+            drop(runner.end());
             return group.killed(now);
         };
         let Some(resource) = runner.index(id) else { return };
         match news {
-            ResourceEvent::Started(_, Err(reason)) | ResourceEvent::Broke(_, reason)
-                if runner.has_failed_permanently(id) =>
-            {
-                group.failed(now, resource, &reason, true);
-            }
-            ResourceEvent::Started(_, result) => group.started(now, resource, result),
-            ResourceEvent::Broke(_, reason) => group.broke(now, resource, &reason),
+            ResourceEvent::Started(_) => group.started(now, resource),
+            ResourceEvent::Failed { error, permanent, .. } => group.failed(now, resource, &error, permanent),
             ResourceEvent::Stopped(_, result) => group.stopped(now, resource, result),
             ResourceEvent::Killed => {}
         }

@@ -1,16 +1,17 @@
 //! Starts the parts of a daemon in a safe order, and shuts them down.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 use super::helper::Helper;
-use super::reload::{self, secret};
+use super::reload;
 use super::slot::{SlotFactory, log_cleanup, output};
 use super::{Daemon, EndError, Inbox, control_socket, initiator_folder, membership_memory};
 use crate::cluster::keys::{NodeId, Peers};
@@ -23,17 +24,19 @@ use crate::nbd::Socket;
 use crate::node_daemon::checks::Checks;
 use crate::node_daemon::control::ControlServer;
 use crate::node_daemon::desired_state::Keeper;
-use crate::node_daemon::guard::{Cgroups, Guards};
+use crate::node_daemon::error::{FileError, ListenError};
+use crate::node_daemon::guard::Guards;
 use crate::node_daemon::journal::Journal;
-use crate::node_daemon::metrics::Exporter;
+use crate::node_daemon::metrics::Metrics;
 use crate::node_daemon::policy::{Absent, EventKind, Report, Standing};
 use crate::node_daemon::readiness::Announcer;
-use crate::node_daemon::settings::ClusterSettings;
+use crate::node_daemon::settings::{ClusterSettings, secrets};
 use crate::node_daemon::sockets::Sockets;
 use crate::node_daemon::status::Status;
-use crate::node_daemon::storage::{self, StorageContext};
+use crate::node_daemon::storage::{self, LoginError, StorageContext};
 use crate::node_daemon::watchdog::Watchdog;
 use crate::node_daemon::{cleanup, ocf};
+use crate::supervisor::cgroup::Cgroups;
 use crate::tasks;
 
 /// Runs a node with the state directory `folder`. The first message on `ends` moves its groups away and
@@ -45,10 +48,7 @@ pub async fn serve(
     ends: mpsc::Receiver<()>,
     hangups: mpsc::Receiver<()>,
 ) -> Result<(), EndError> {
-    let local = |error: &dyn std::fmt::Display| EndError::Local(error.to_string());
-    let at =
-        |path: &Path, error: &dyn std::fmt::Display| EndError::Local(format!("{}: {error}", path.display()));
-    std::fs::create_dir_all(&folder).map_err(|error| at(&folder, &error))?;
+    std::fs::create_dir_all(&folder).map_err(FileError::at(&folder)).map_err(EndError::local)?;
     // Lock the membership state file first: another daemon of this node may be running even if its socket was
     // removed.
     let memory = StateFile::open(&membership_memory(&folder), node)?;
@@ -56,34 +56,35 @@ pub async fn serve(
         ocf::load_timeouts(&mut cluster, node);
         Arc::new(cluster)
     });
-    let cluster = loading.await.map_err(|error| local(&error))?;
+    let cluster = loading.await.map_err(EndError::local)?;
     let mut socket = Socket::bind(&control_socket(&folder))?;
-    let listener = socket.take_listener().map_err(|error| local(&error))?;
+    let listener = socket.take_listener().map_err(EndError::local)?;
     let (keeper, mut wishes) = Keeper::open(&folder)?;
     wishes.prune(&cluster);
     let state = StateFolder::open(&initiator_folder(&folder))?;
     let log = folder.join("events.jsonl");
-    let journal = Arc::new(Journal::open(&log, &cluster.name_of(node)).map_err(|error| at(&log, &error))?);
+    let journal = Arc::new(
+        Journal::open(&log, &cluster.name_of(node)).map_err(FileError::at(&log)).map_err(EndError::local)?,
+    );
     let sockets = Sockets::make(&folder, &std::env::temp_dir())?;
 
-    let (crews_in, runners) = mpsc::unbounded_channel();
-    let (storage_in, storage) = mpsc::unbounded_channel();
-    let secret = secret(&cluster).map_err(EndError::Local)?;
-    let place = StorageContext {
+    let (resource_events, runners) = mpsc::unbounded_channel();
+    let (storage_events, storage) = mpsc::unbounded_channel();
+    let secret = secrets::of_cluster(&cluster).map_err(EndError::local)?;
+    let context = StorageContext {
         cluster: Arc::clone(&cluster),
         node,
         state,
-        initiator: cluster.nodes.get(&node).and_then(|node| node.initiator.clone()),
         sockets: sockets.path().to_owned(),
         secret: Secret::new(&cluster.name, &secret),
         peers: Peers::default(),
     };
     let luns = cluster.groups.iter().map(|group| group.luns.len()).sum::<usize>();
     let first = u16::try_from(luns).unwrap_or(u16::MAX);
-    let coordinators = Coordinators::new(&place, first).map_err(EndError::Local)?;
+    let coordinators = Coordinators::new(&context, first).map_err(EndError::local)?;
     let (member, events) =
-        Member::start(member_config(&cluster, node, place.secret.clone(), memory, coordinators.voting))
-            .map_err(|error| local(&error))?;
+        Member::start(member_config(&cluster, node, context.secret.clone(), memory, coordinators.voting))
+            .map_err(EndError::local)?;
     // Check first that no other daemon runs as this node. A duplicate would close the original's sessions
     // and, on the same host, kill the processes in the original's cgroups.
     member.check_unique().await.map_err(|known| EndError::Usurped { known })?;
@@ -93,7 +94,7 @@ pub async fn serve(
         Ok(_) => "a cgroup for each group".to_owned(),
         Err(reason) => format!("no cgroups ({reason})"),
     };
-    let guards = Guards::new(cgroups.ok()).map_err(|error| local(&error))?;
+    let guards = Guards::new(cgroups.ok()).map_err(EndError::local)?;
     // Before starting any group, stop the leftover resources of groups that are no longer configured on this
     // node. A group that was only renamed still uses the same IP addresses and mounts.
     let may_run = |name: &str| cluster.group(name).is_some_and(|group| group.nodes.contains(&node));
@@ -102,15 +103,15 @@ pub async fn serve(
     {
         log_cleanup(&journal, &group, &outcome);
     }
-    let origin = place.state.origin(place.initiator.as_ref());
+    let origin = context.state.origin(context.initiator());
     wishes.set_origin(node, origin);
     let mut factory = SlotFactory {
-        context: place,
+        context,
         folder,
         guards,
         journal: Arc::clone(&journal),
-        resource_events: crews_in,
-        storage_events: storage_in,
+        resource_events,
+        storage_events,
         coordinator_ports: first
             ..first.saturating_add(u16::try_from(cluster.coordinators.len()).unwrap_or(u16::MAX)),
         next_id: 0,
@@ -122,13 +123,16 @@ pub async fn serve(
         port = slot.ports.end;
         slots.push(slot);
     }
-    let exporter = Exporter::bind(cluster.metrics(node)).await.map_err(EndError::Local)?;
+    let mut exporter = None;
+    if let Some(address) = cluster.metrics(node) {
+        let listener = TcpListener::bind(address).await;
+        exporter = Some(listener.map_err(|error| EndError::local(ListenError::Metrics(address, error)))?);
+    }
     let mut helper = Helper::new(factory.context.secret.clone());
-    helper.bind(&cluster, node).map_err(EndError::Local)?;
+    helper.bind(&cluster, node).map_err(EndError::local)?;
     // Open the watchdog last, so that a failed start does not leave it armed.
-    let watchdog =
-        cluster.watchdog.as_ref().map(|path| Watchdog::arm(path).map_err(|error| at(path, &error)));
-    let watchdog = watchdog.transpose()?;
+    let watchdog = cluster.watchdog.as_ref().map(|path| Watchdog::arm(path).map_err(FileError::at(path)));
+    let watchdog = watchdog.transpose().map_err(EndError::local)?;
     let (orders_in, orders) = mpsc::channel(16);
     let mut daemon = Daemon {
         me: node,
@@ -168,7 +172,8 @@ pub async fn serve(
         commands: orders_in,
         reloads,
     };
-    let _exporting = exporter.start(&control);
+    let metrics = Metrics { status: control.status.clone(), journal: Arc::clone(&control.journal) };
+    let _exporting: JoinSet<()> = exporter.map(|listener| metrics.serve(listener)).into_iter().collect();
     let serving = tasks::spawn(control.serve(listener));
     daemon.journal.record(
         EventKind::NodeStarted,
@@ -198,13 +203,12 @@ fn member_config(
     coordinators: Vec<CoordinatorUnit>,
 ) -> MemberConfig {
     let count = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
-    let networks = cluster.nodes.get(&node).map_or(0, |node| node.addresses.len());
     MemberConfig {
         config: Config {
             cluster: cluster.tag,
             node,
             nodes: cluster.nodes.iter().map(|(id, node)| (*id, node.votes)).collect(),
-            networks: count(networks),
+            networks: count(cluster.addresses(node).len()),
             coordinators: count(coordinators.len()),
             timing: Timing { interval: cluster.heartbeat, misses: cluster.misses },
         },
@@ -227,11 +231,11 @@ struct Coordinators {
 
 impl Coordinators {
     /// Locks an initiator port for each coordinator. They have consecutive slot numbers, starting at `first`.
-    fn new(place: &StorageContext, first: u16) -> Result<Self, String> {
+    fn new(context: &StorageContext, first: u16) -> Result<Self, LoginError> {
         let mut all = Self::default();
-        for (number, spec) in (first..).zip(&place.cluster.coordinators) {
-            let (port, mut config) = storage::login_config(place, number, spec)?;
-            config.set_alias(&place.cluster.name_of(place.node));
+        for (number, spec) in (first..).zip(&context.cluster.coordinators) {
+            let (port, mut config) = storage::login_config(context, number, spec)?;
+            config.set_alias(&context.cluster.name_of(context.node));
             let unit = |config| CoordinatorUnit {
                 initiator: Initiator::new(config),
                 portal: spec.url.portal.clone(),

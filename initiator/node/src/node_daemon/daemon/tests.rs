@@ -9,7 +9,7 @@ async fn second_daemon_is_refused_even_if_control_socket_is_missing() {
     let folder = tempfile::tempdir().unwrap();
     let state = folder.path();
     let text = "cluster = \"lab\"\nnode = [{ name = \"a\", addresses = [\"127.0.0.1:1\"] }]\n";
-    let cluster = settings::parse("lab.toml", text, state).unwrap_or_else(|error| panic!("{error}"));
+    let cluster = settings::parse(state.join("lab.toml"), text).unwrap_or_else(|error| panic!("{error}"));
     let node = cluster.node("a").unwrap();
     let _first = StateFile::open(&membership_memory(state), node).unwrap();
     let socket = state.join("nbd/0-0.sock");

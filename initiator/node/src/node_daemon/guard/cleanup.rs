@@ -13,11 +13,12 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
-use super::protocol::{Answer, Exit, GuardRequest, Report};
+use super::protocol::{Answer, GuardRequest, Report};
 use super::record::{Record, Step};
 use super::{runs, subreaper};
 use crate::limits::GUARD_LINES_MAX;
 use crate::node_daemon::agent::{Agent, LAST_SIGNAL, NOT_EXECUTABLE, Operation};
+use crate::node_daemon::outcome::{Exit, ResourceError};
 use crate::tasks;
 
 /// Maximum length of a report's text. A report must fit one atomic write to a pipe (4096 bytes, pipe(7)),
@@ -92,15 +93,17 @@ async fn settle(path: PathBuf, record: Record) -> PathBuf {
     let probes = !record.is_current() && record.agent != Agent::Systemd;
     let result = if probes && is_stopped(&record).await { None } else { stop_one(&record).await };
     let removed = if matches!(result, Some(Err(_))) { Ok(()) } else { Record::remove(&path) };
-    if let Some(result) = removed.err().map(|error| Err(error.to_string())).or(result) {
-        report(&Report::Stopped { resource: record.resource, result: result.map_err(|text| cut(&text)) });
+    if let Some(result) =
+        removed.err().map(|error| Err(ResourceError::Record(cut(&error.to_string())))).or(result)
+    {
+        report(&Report::Stopped { resource: record.resource, result });
     }
     path
 }
 
 /// Runs the resource's `stop` command. Returns `None` if the command cannot be executed and the resource was
 /// not started since boot, so that there is nothing to stop.
-async fn stop_one(record: &Record) -> Option<Result<(), String>> {
+async fn stop_one(record: &Record) -> Option<Result<(), ResourceError>> {
     let result = match execute(record, Operation::Stop, &record.stop).await {
         Ok(Exit::NotStarted(_)) if !record.is_current() => return None,
         Ok(exit) => exit.judge(record.agent, Operation::Stop),
@@ -111,7 +114,7 @@ async fn stop_one(record: &Record) -> Option<Result<(), String>> {
     if result.is_err() && record.agent == Agent::Commands && is_stopped(record).await {
         return Some(Ok(()));
     }
-    Some(result.map_err(|reason| format!("`stop`: {reason}")))
+    Some(result.map_err(|error| ResourceError::Stop(error.into())))
 }
 
 async fn is_stopped(record: &Record) -> bool {
@@ -127,7 +130,7 @@ async fn is_stopped(record: &Record) -> bool {
 }
 
 /// Runs a command under a warden, and kills it at its timeout.
-async fn execute(record: &Record, operation: Operation, step: &Step) -> Result<Exit, String> {
+async fn execute(record: &Record, operation: Operation, step: &Step) -> Result<Exit, ResourceError> {
     let (asks, asked) = mpsc::unbounded_channel();
     let (says, mut said) = mpsc::channel(4);
     let (output, mut lines) = mpsc::channel(GUARD_LINES_MAX);
@@ -142,6 +145,7 @@ async fn execute(record: &Record, operation: Operation, step: &Step) -> Result<E
     let ended = async {
         loop {
             match said.recv().await {
+                Some(Answer::Ended(_, Exit::NotStarted(reason))) => return Exit::NotStarted(cut(&reason)),
                 Some(Answer::Ended(_, exit)) => return exit,
                 Some(_) => {}
                 None => return Exit::Guard,
@@ -150,7 +154,7 @@ async fn execute(record: &Record, operation: Operation, step: &Step) -> Result<E
     };
     let Ok(exit) = timeout(step.timeout, ended).await else {
         drop(asks.send(GuardRequest::Kill(0)));
-        return Err(format!("it took longer than {} s", step.timeout.as_secs_f32()));
+        return Err(ResourceError::Timeout(step.timeout));
     };
     drop(timeout(OUTPUT_WAIT, forwarded).await);
     Ok(exit)

@@ -17,27 +17,15 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::launch::Launch;
-use super::protocol::{Answer, Exit, GuardRequest, Report};
+use super::protocol::{Answer, GuardRequest, Report};
 use super::record::Record;
 use crate::limits::GUARD_GRACE;
+use crate::node_daemon::outcome::{Exit, ResourceError};
 use crate::node_daemon::policy::Moment;
 use crate::supervisor::cgroup::{Cgroup, Cgroups};
 use crate::supervisor::tree::{kill_all, kill_below};
 use crate::supervisor::{children, forward, own_program};
 use crate::tasks;
-
-/// A program for a guard to run.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Program {
-    /// Label for its output.
-    pub name: String,
-    /// The program and its arguments.
-    pub words: Vec<String>,
-    /// Variables that are added to the daemon's environment.
-    pub environment: Vec<(String, String)>,
-    /// Whether to kill the program's remaining descendants when the program exits.
-    pub whole: bool,
-}
 
 /// The state of a program.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,10 +41,10 @@ struct Known {
 }
 
 /// Called with the name of a program and a line that it wrote.
-pub type Listener = Arc<dyn Fn(&str, String) + Send + Sync>;
+pub(crate) type Listener = Arc<dyn Fn(&str, String) + Send + Sync>;
 
 /// The result of each `stop` that a guard ran at its exit, by resource name.
-pub(crate) type Stops = BTreeMap<String, Result<(), String>>;
+pub(crate) type Stops = BTreeMap<String, Result<(), ResourceError>>;
 
 struct Shared {
     pid: Pid,
@@ -80,7 +68,7 @@ impl Shared {
 
 /// Tracks the daemon's guard processes, which are its only children. Clones share their state.
 #[derive(Clone)]
-pub struct Guards {
+pub(crate) struct Guards {
     cgroups: Option<Cgroups>,
 }
 
@@ -90,14 +78,13 @@ impl Guards {
     ///
     /// # Errors
     /// Fails if this process cannot become a subreaper.
-    pub fn new(cgroups: Option<Cgroups>) -> io::Result<Self> {
+    pub(crate) fn new(cgroups: Option<Cgroups>) -> io::Result<Self> {
         children::adopt_orphans()?;
         Ok(Self { cgroups })
     }
 
     /// Whether each guard's processes can be killed through a cgroup.
-    #[must_use]
-    pub const fn have_cgroups(&self) -> bool {
+    pub(crate) const fn have_cgroups(&self) -> bool {
         self.cgroups.is_some()
     }
 
@@ -127,7 +114,7 @@ impl Guards {
 /// A handle to a group's guard (watchdog) process. When the last handle is dropped, the guard kills all
 /// processes that it started.
 #[derive(Clone)]
-pub struct Guard {
+pub(crate) struct Guard {
     shared: Arc<Shared>,
     asks: mpsc::UnboundedSender<GuardRequest>,
 }
@@ -137,7 +124,7 @@ impl Guard {
     ///
     /// # Errors
     /// Fails if the cgroup, the socket or the process cannot be created.
-    pub fn start(guards: &Guards, group: &str, lease: Moment, listener: Listener) -> io::Result<Self> {
+    pub(crate) fn start(guards: &Guards, group: &str, lease: Moment, listener: Listener) -> io::Result<Self> {
         let cgroup = guards.cgroups.as_ref().map(|cgroups| cgroups.create(group)).transpose()?;
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
@@ -173,26 +160,18 @@ impl Guard {
     }
 
     /// Allows the guard's programs to run until `until`.
-    pub fn lease(&self, until: Moment) {
+    pub(crate) fn lease(&self, until: Moment) {
         self.ask(GuardRequest::Lease(until));
     }
 
     /// The expiry time of the last lease that the guard has acknowledged. If that time is long past, the
     /// guard is stuck.
-    #[must_use]
-    pub fn leased(&self) -> Moment {
+    pub(crate) fn leased(&self) -> Moment {
         *self.shared.leased.borrow()
     }
 
-    /// Starts a program.
-    #[must_use]
-    pub fn run(&self, program: Program) -> Run {
-        let Program { name, words, environment, whole } = program;
-        self.launch(name, Launch { words, environment, ..Launch::default() }, whole, None)
-    }
-
-    /// Like [`Guard::run`], but first writes `record`, which describes how to stop the resource, to the given
-    /// path.
+    /// Starts a program, whose output is labelled `name`. With `whole`, its remaining descendants are killed
+    /// when it exits. `record` is written to its path first.
     pub(crate) fn launch(
         &self,
         name: String,
@@ -235,7 +214,7 @@ impl Guard {
     }
 
     /// Kills the guard and all its descendants, and waits until they are dead.
-    pub async fn kill(self) {
+    pub(crate) async fn kill(self) {
         let shared = Arc::clone(&self.shared);
         let gone = self.watch();
         // Kill the guard's descendants before the guard. Once it is dead they are reparented, and can no
@@ -257,7 +236,7 @@ impl Guard {
     }
 
     /// Completes when the guard and all its processes are dead. Does not keep the guard alive.
-    pub fn watch(&self) -> impl Future<Output = ()> + Send + 'static {
+    pub(crate) fn watch(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut gone = self.shared.gone.subscribe();
         async move { drop(gone.wait_for(|gone| *gone).await) }
     }
@@ -270,7 +249,7 @@ impl Guard {
 
 /// A program that a guard runs. Dropping the handle does not stop it.
 #[derive(Clone)]
-pub struct Run {
+pub(crate) struct Run {
     guard: Guard,
     run: u32,
     state: watch::Receiver<State>,
@@ -281,7 +260,7 @@ impl Run {
     ///
     /// # Errors
     /// Returns its exit if it has ended already.
-    pub async fn began(&mut self) -> Result<(), Exit> {
+    pub(crate) async fn began(&mut self) -> Result<(), Exit> {
         match self.state.wait_for(|state| *state != State::Asked).await.as_deref() {
             Ok(State::Ended(exit)) => Err(exit.clone()),
             Ok(_) => Ok(()),
@@ -290,7 +269,7 @@ impl Run {
     }
 
     /// Waits until the program has ended.
-    pub async fn ended(&mut self) -> Exit {
+    pub(crate) async fn ended(&mut self) -> Exit {
         match self.state.wait_for(|state| matches!(state, State::Ended(_))).await.as_deref() {
             Ok(State::Ended(exit)) => exit.clone(),
             _ => Exit::Guard,
@@ -298,12 +277,12 @@ impl Run {
     }
 
     /// Sends SIGTERM to the program and its descendants. The program has ended when all of them have exited.
-    pub fn terminate(&self) {
+    pub(crate) fn terminate(&self) {
         self.guard.ask(GuardRequest::Terminate(self.run));
     }
 
     /// Kills the program and its descendants.
-    pub fn kill(&self) {
+    pub(crate) fn kill(&self) {
         self.guard.ask(GuardRequest::Kill(self.run));
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 /// A program and how it is started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Launch {
+pub(crate) struct Launch {
     /// The program and its arguments.
     pub(crate) words: Vec<String>,
     /// Added to the environment of this process. Later entries win.
@@ -54,7 +54,7 @@ impl Launch {
     }
 
     /// Looks up the user that the program is to run as. Returns `None` if no user is configured.
-    pub fn account(&self) -> io::Result<Option<User>> {
+    pub(crate) fn account(&self) -> io::Result<Option<User>> {
         let find = |name: &String| {
             User::from_name(name)?.ok_or_else(|| io::Error::other(format!("there is no user {name:?}")))
         };

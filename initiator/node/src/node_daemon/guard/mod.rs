@@ -23,12 +23,8 @@ mod record;
 mod runs;
 mod subreaper;
 
-pub(crate) use handle::Stops;
-pub use handle::{Guard, Guards, Listener, Program, Run};
+pub(crate) use handle::{Guard, Guards, Listener, Run, Stops};
 pub use inside::main;
 pub(crate) use launch::Launch;
-pub use protocol::Exit;
 pub(crate) use record::{Record, Step};
 pub use subreaper::main as run_subreaper;
-
-pub use crate::supervisor::cgroup::Cgroups;

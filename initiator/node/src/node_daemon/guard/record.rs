@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::launch::Launch;
 use crate::node_daemon::agent::Agent;
+use crate::node_daemon::error::FileError;
 
 static BOOT: LazyLock<String> =
     LazyLock::new(|| procfs::sys::kernel::random::boot_id().unwrap_or_default().trim().to_owned());
@@ -61,7 +62,7 @@ impl Record {
             let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
             file.write_all(&serde_json::to_vec(self)?)
         };
-        write().map_err(|error| at(path, &error))
+        Ok(write().map_err(FileError::at(path))?)
     }
 
     /// Reads a stop record, or returns `None` if there is none. A partly written record is removed: either
@@ -71,13 +72,13 @@ impl Record {
             Ok(Ok(record)) => Ok(Some(record)),
             Ok(Err(_)) => Self::remove(path).map(|()| None),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(at(path, &error)),
+            Err(error) => Err(FileError::at(path)(error).into()),
         }
     }
 
     pub(crate) fn remove(path: &Path) -> io::Result<()> {
         match fs::remove_file(path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(at(path, &error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(FileError::at(path)(error).into()),
             _ => Ok(()),
         }
     }
@@ -86,7 +87,7 @@ impl Record {
     pub(crate) fn list(directory: &Path) -> io::Result<Vec<(PathBuf, Self)>> {
         let entries = match fs::read_dir(directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.map_err(|error| at(directory, &error))?,
+            entries => entries.map_err(FileError::at(directory))?,
         };
         let mut records = Vec::new();
         for entry in entries {
@@ -95,10 +96,6 @@ impl Record {
         }
         Ok(records)
     }
-}
-
-fn at(path: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 #[cfg(test)]

@@ -9,9 +9,10 @@ use tokio::net::unix::{OwnedWriteHalf, pipe};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::protocol::{Answer, Exit, GuardRequest};
+use super::protocol::{Answer, GuardRequest};
 use super::subreaper::{self, Program, Subreaper};
 use crate::limits::OUTPUT_LINE_MAX;
+use crate::node_daemon::outcome::Exit;
 use crate::supervisor::{Lease, Reply, Request, Start, Status, send};
 use crate::tasks;
 

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Phase, Place, Report, Situation, Standing};
+use super::{Report, Situation};
 use crate::cluster::keys::NodeId;
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings};
 
 /// Per-group information about absent nodes and outdated reports, derived from earlier reports.
 #[derive(Clone, Debug, Default)]
-pub struct Absent {
+pub(crate) struct Absent {
     /// The absent nodes that are known not to run the group.
     without: BTreeMap<String, BTreeSet<NodeId>>,
     /// For each group: the nodes that still report holding it although another node has taken it over. Each
@@ -23,9 +23,8 @@ impl Absent {
     /// An absent node is known not to run a group:
     ///
     /// * if a member has claimed the group since, because the target grants a claim to only one node;
-    /// * if the node did not hold the group and was not about to, because it was leaving or knew that the
-    ///   group is stopped.
-    pub fn update<'a>(
+    /// * if its last report shows that it [stays away](Report::stays_away).
+    pub(crate) fn update<'a>(
         &mut self,
         cluster: &ClusterSettings,
         situation: &Situation,
@@ -55,12 +54,8 @@ impl Absent {
             let is_without = |node: &&NodeId| {
                 let report = last(**node);
                 let share = report.and_then(|report| report.groups.get(name));
-                let stays_away = |report: &Report| {
-                    share.is_none_or(|share| share.phase == Phase::Away)
-                        && (report.standing == Standing::Leaving
-                            || report.wishes.place(name) == Place::Nowhere)
-                };
-                held > share.and_then(|share| share.epoch) || report.is_some_and(stays_away)
+                held > share.and_then(|share| share.epoch)
+                    || report.is_some_and(|report| report.stays_away(name))
             };
             let absent = nodes.iter().filter(|node| !members.contains_key(node));
             without.extend(absent.filter(is_without));
@@ -74,7 +69,6 @@ impl Absent {
     }
 
     /// Whether `node` may be running `group` or about to start it, although no current report shows that.
-    #[must_use]
     pub(crate) fn may_run(&self, group: &str, node: NodeId, situation: &Situation) -> bool {
         match situation.members.get(&node) {
             // A cluster member may still start the group if the latest operator command, such as `stop`, has

@@ -1,6 +1,6 @@
 //! The state that every node stores and gossips: operators' commands, the nodes' initiator ports, and which
-//! groups are blocked by a failed stop. On a conflict, the entry with the higher version wins. Earlier
-//! releases ignore unknown fields.
+//! groups are blocked by a failed stop. On a conflict, the entry with the higher version wins. Unknown fields
+//! are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +42,6 @@ pub enum Block {
 /// The node and membership view in which an update of `DesiredState` is made.
 #[derive(Clone, Copy, Debug)]
 pub struct UpdateOrigin {
-    /// The node that makes the update.
     pub node: NodeId,
     /// The epoch of the node's membership view, or 0 if it has no view.
     pub view: u64,
@@ -117,20 +116,16 @@ pub struct DesiredState {
 
 impl DesiredState {
     /// The group's placement, as set by an operator.
-    #[must_use]
     pub fn place(&self, group: &str) -> Place {
         self.places.get(group).map_or(Place::Anywhere, |entry| entry.value)
     }
 
-    /// Whether the node is drained.
-    #[must_use]
     pub fn drained(&self, node: NodeId) -> bool {
         self.drained.get(&node.number()).is_some_and(|entry| entry.value)
     }
 
     /// The number of times that the group's failures have been cleared.
-    #[must_use]
-    pub fn pardons(&self, group: &str) -> u32 {
+    pub(crate) fn pardons(&self, group: &str) -> u32 {
         self.pardons.get(group).copied().unwrap_or(0)
     }
 
@@ -151,7 +146,7 @@ impl DesiredState {
     }
 
     /// Records the initiator port from which this node claims LUNs.
-    pub fn set_origin(&mut self, node: NodeId, origin: Origin) {
+    pub(crate) fn set_origin(&mut self, node: NodeId, origin: Origin) {
         let before = self.origins.get(&node.number()).copied();
         if before.is_none_or(|entry| entry.value != origin) {
             update(&mut self.origins, node.number(), origin, node.into());
@@ -185,12 +180,10 @@ impl DesiredState {
         changed
     }
 
-    /// Sets the group's placement.
     pub fn set_place(&mut self, group: &str, place: Place, by: impl Into<UpdateOrigin>) {
         update(&mut self.places, group.to_owned(), place, by.into());
     }
 
-    /// See [`DesiredState::set_place`].
     pub fn set_drained(&mut self, node: NodeId, drained: bool, by: impl Into<UpdateOrigin>) {
         update(&mut self.drained, node.number(), drained, by.into());
     }
@@ -275,8 +268,7 @@ impl DesiredState {
 
     /// Whether both replicas have the same operator commands for the placement of `group` and the draining of
     /// `node`.
-    #[must_use]
-    pub fn agrees(&self, other: &Self, group: &str, node: NodeId) -> bool {
+    pub(crate) fn agrees(&self, other: &Self, group: &str, node: NodeId) -> bool {
         let drained = |wishes: &Self| wishes.drained.get(&node.number()).copied();
         self.places.get(group) == other.places.get(group) && drained(self) == drained(other)
     }
@@ -293,7 +285,7 @@ impl DesiredState {
     }
 
     /// Drops the entries of groups and nodes that are not configured.
-    pub fn prune(&mut self, cluster: &ClusterSettings) {
+    pub(crate) fn prune(&mut self, cluster: &ClusterSettings) {
         self.places.retain(|group, _| cluster.group(group).is_some());
         self.pardons.retain(|group, _| cluster.group(group).is_some());
         self.blocks.retain(|group, entries| {

@@ -10,7 +10,7 @@ use crate::node_daemon::settings::GroupSettings;
 
 /// The reaction to a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// Retry on this node, not before this time.
     Restart(Moment),
     /// The group is banned from this node until this time.
@@ -19,7 +19,7 @@ pub enum Verdict {
 
 /// The failures of one group on one node.
 #[derive(Clone, Debug, Default)]
-pub struct Failures {
+pub(crate) struct Failures {
     recent: VecDeque<Moment>,
     /// The number of bans since the group last stayed online for `restart_window`.
     given_up: u32,
@@ -27,8 +27,7 @@ pub struct Failures {
 }
 
 impl Failures {
-    /// Records a failure.
-    pub fn record(&mut self, now: Moment, group: &GroupSettings) -> Verdict {
+    pub(crate) fn record(&mut self, now: Moment, group: &GroupSettings) -> Verdict {
         self.recent.retain(|at| now.saturating_sub(*at) < group.restart_window);
         self.recent.push_back(now);
         let count = u32::try_from(self.recent.len()).unwrap_or(u32::MAX);
@@ -41,7 +40,7 @@ impl Failures {
     }
 
     /// Bans the group from this node, and returns the time at which the ban expires.
-    pub fn ban(&mut self, now: Moment, group: &GroupSettings) -> Moment {
+    pub(crate) fn ban(&mut self, now: Moment, group: &GroupSettings) -> Moment {
         let until =
             now + doubled(group.retry_after, self.given_up).min(RETRY_AFTER_MAX.max(group.retry_after));
         self.recent.clear();
@@ -51,13 +50,12 @@ impl Failures {
     }
 
     /// Whether a ban is in force.
-    #[must_use]
-    pub fn banned(&self, now: Moment) -> bool {
+    pub(crate) fn banned(&self, now: Moment) -> bool {
         self.until.is_some_and(|until| now < until)
     }
 
     /// Forgets all failures once the group has been online for `restart_window`.
-    pub fn online_since(&mut self, since: Moment, now: Moment, group: &GroupSettings) {
+    pub(crate) fn online_since(&mut self, since: Moment, now: Moment, group: &GroupSettings) {
         if now.saturating_sub(since) >= group.restart_window {
             *self = Self::default();
         }

@@ -12,14 +12,15 @@
 //! * [`DesiredState`] holds operators' commands and blocks, and spreads with the reports.
 //! * [`Absent`] tracks nodes whose reports are missing or outdated.
 //! * `choose` is the placement rule.
-//! * `group::Group` is the state machine of one group on one node.
-//! * [`Failures`] limits restarts and moves.
+//! * [`Group`] is the state machine of one group on one node.
+//! * `Failures` limits restarts and moves.
 
 mod absent;
+mod action;
 mod desired_state;
 mod detour;
 mod failures;
-pub mod group;
+mod group;
 mod names;
 mod notice;
 mod place;
@@ -30,15 +31,15 @@ mod tests;
 
 use std::time::Duration;
 
-pub use absent::Absent;
-pub use desired_state::Block;
-pub use desired_state::{DesiredState, Place, UpdateOrigin};
-pub use failures::{Failures, Verdict};
-pub use group::{Action, Refusal};
-pub use group::{Cleaned, CleanupRequest, Consequence, can_block};
+pub(super) use absent::Absent;
+pub use action::Action;
+pub use desired_state::{Block, DesiredState, Place, UpdateOrigin};
+use failures::Verdict;
+pub(super) use group::can_block;
+pub use group::{Cleaned, CleanupRequest, Consequence, Group, Refusal};
 pub use notice::{EventKind, GroupEvent};
-pub use place::choose;
-pub use place::{Placement, Situation};
+pub use place::Situation;
+use place::{Placement, choose};
 pub use report::{Eligibility, Held, Phase, Report, Share, Standing};
 pub use resources::ResourceState;
 

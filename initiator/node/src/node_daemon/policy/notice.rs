@@ -1,5 +1,7 @@
 //! The event types of the node's event log.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 /// The kind of an event; docs/reference/output.md lists them.
@@ -57,14 +59,21 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    /// The event kind under which release 0.1.1 would report this event.
-    pub const fn general(self) -> Self {
+    /// The `event` in JSON. Where that is another kind, this one is the `subtype`.
+    pub(crate) const fn general(self) -> Self {
         match self {
             Self::WritesLost => Self::Lost,
             Self::Blocked => Self::Failed,
             Self::Unblocked => Self::Released,
-            released => released,
+            other => other,
         }
+    }
+}
+
+/// Shows the name that the kind has in JSON.
+impl fmt::Display for EventKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
     }
 }
 

@@ -22,14 +22,14 @@ pub struct Situation {
     /// The disks that this node's groups are using or claiming, by the checksums of their identities.
     pub in_use: BTreeSet<u32>,
     /// The last reports of the nodes that are not in `members`.
-    pub(crate) departed: BTreeMap<NodeId, Report>,
+    pub departed: BTreeMap<NodeId, Report>,
     /// The running nodes that cannot be members, because their nodes, votes, coordinators or timers differ.
-    pub(crate) excluded: BTreeSet<NodeId>,
+    pub excluded: BTreeSet<NodeId>,
 }
 
 /// The result of the placement rule for one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Placement {
+pub(crate) struct Placement {
     /// The node that should run the group.
     pub owner: Option<NodeId>,
     /// The node that would be chosen if the group were not running anywhere.
@@ -51,7 +51,7 @@ pub struct Placement {
 ///
 /// A shared group belongs to the first eligible nodes, and nodes that already hold it come first. A node that
 /// blocks the group still counts as one of those nodes.
-pub fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, share: &Share) -> Placement {
+pub(crate) fn choose(group: &GroupSettings, situation: &Situation, me: NodeId, share: &Share) -> Placement {
     let Situation { members, wishes, .. } = situation;
     let known = |node: NodeId| -> Option<(Standing, &Share)> {
         let report = members.get(&node)?;

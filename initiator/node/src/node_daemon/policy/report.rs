@@ -5,14 +5,13 @@ use std::collections::BTreeMap;
 use lunkeep_common::scsi::persistent::Key;
 use serde::{Deserialize, Serialize};
 
-use super::desired_state::DesiredState;
+use super::desired_state::{DesiredState, Place};
 use super::resources::ResourceState;
 use crate::cluster::keys::ClaimKey;
 
 /// A node's state. It is sent in UDP datagrams, so its keys are short.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Whether the node accepts groups.
     #[serde(rename = "s")]
     pub standing: Standing,
     /// Checksum of the settings that must match on all nodes.
@@ -28,22 +27,18 @@ pub struct Report {
     /// The node's copy of the state that all nodes replicate, such as operators' commands.
     #[serde(rename = "w")]
     pub wishes: DesiredState,
-    /// For each coordinator, why the node cannot use it. `None` until the node has run all its checks once,
-    /// and from releases up to 0.1.2.
+    /// For each coordinator, why the node cannot use it. `None` until the node has run all its checks once.
     #[serde(rename = "q", default, skip_serializing_if = "Option::is_none")]
-    pub(crate) coordinators: Option<Vec<Option<String>>>,
+    pub coordinators: Option<Vec<Option<String>>>,
 }
 
 impl Report {
-    /// Encodes the report.
-    #[must_use]
     pub fn bytes(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
     /// The report without error texts.
-    #[must_use]
-    pub fn in_short(&self) -> Self {
+    pub(crate) fn in_short(&self) -> Self {
         let mut short = self.clone();
         short.wishes.clear_former_origins();
         for share in short.groups.values_mut() {
@@ -54,8 +49,14 @@ impl Report {
         short
     }
 
+    /// Whether the node neither had `group` nor was about to start it, because it was leaving or knew that the
+    /// group is stopped.
+    pub(super) fn stays_away(&self, group: &str) -> bool {
+        self.groups.get(group).is_none_or(|share| share.phase == Phase::Away)
+            && (self.standing == Standing::Leaving || self.wishes.place(group) == Place::Nowhere)
+    }
+
     /// Decodes a report; `None` if this version cannot.
-    #[must_use]
     pub fn of(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
@@ -64,7 +65,6 @@ impl Report {
 /// Whether a node accepts groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
-    /// The node accepts groups.
     #[default]
     #[serde(rename = "r")]
     Ready,
@@ -76,10 +76,8 @@ pub enum Standing {
 /// The state of one resource group on one node, as that node reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
-    /// The group's phase on the node.
     #[serde(rename = "p")]
     pub phase: Phase,
-    /// Whether the node is eligible to run the group.
     #[serde(rename = "f")]
     pub fitness: Eligibility,
     /// Epoch of the claim, while it is held.
@@ -101,7 +99,7 @@ pub struct Share {
     /// The last error.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
-    /// The checksums of the group's LUNs in the node's configuration. Releases up to 0.1.2 send none.
+    /// The checksums of the group's LUNs in the node's configuration.
     #[serde(rename = "l", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) luns: Vec<u32>,
     /// Why the node's checks expect a takeover to fail. It does not affect placement, so that a wrong check
@@ -124,7 +122,6 @@ impl Share {
 /// sequence of epochs, so a node can have the same key on several disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// The reservation key.
     #[serde(rename = "k")]
     pub key: u64,
     /// Checksum of the disk's identity.
@@ -134,7 +131,6 @@ pub struct Held {
 
 impl Held {
     /// Decodes the reservation key; `None` if it is not in the format of a `ClaimKey`.
-    #[must_use]
     pub fn claim(&self) -> Option<ClaimKey> {
         ClaimKey::of(Key(self.key))
     }
@@ -163,13 +159,11 @@ pub enum Phase {
 
 impl Phase {
     /// Whether the node has the claim, as far as it knows.
-    #[must_use]
     pub const fn holds(self) -> bool {
         matches!(self, Self::Starting | Self::Online | Self::Stopping)
     }
 
     /// The label that status output shows for this value.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Away => "away",
@@ -184,7 +178,6 @@ impl Phase {
 /// Whether a node could run a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Eligibility {
-    /// The node can run the group.
     #[default]
     #[serde(rename = "y")]
     Able,
@@ -198,7 +191,6 @@ pub enum Eligibility {
 
 impl Eligibility {
     /// The label that status output shows for this value.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Able => "able",

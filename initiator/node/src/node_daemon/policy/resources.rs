@@ -4,32 +4,27 @@
 use serde::{Deserialize, Serialize};
 
 use super::Moment;
+use super::action::Action;
 use crate::node_daemon::settings::ResourceSettings;
 
-/// The state of a resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ResourceState {
-    /// Not running.
     #[default]
     #[serde(rename = "-")]
     Stopped,
-    /// Its start is in progress.
     #[serde(rename = "s")]
     Starting,
-    /// Running.
     #[serde(rename = "r")]
     Running,
     /// The resource has failed, and still has to be stopped.
     #[serde(rename = "b")]
     Broken,
-    /// Its stop is in progress.
     #[serde(rename = "d")]
     Stopping,
 }
 
 impl ResourceState {
     /// The label that status output shows for this state.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Stopped => "stopped",
@@ -39,13 +34,6 @@ impl ResourceState {
             Self::Stopping => "stopping",
         }
     }
-}
-
-/// The next action, with the resource's index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
-    Start(usize),
-    Stop(usize),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -135,35 +123,36 @@ impl Resources {
         up: bool,
         sure: bool,
         now: Moment,
-    ) -> Option<Step> {
+    ) -> Option<Action> {
         // Whether each resource and all its dependencies run. One pass suffices, because dependencies come
         // first.
         let mut sound: Vec<bool> = Vec::with_capacity(specs.len());
-        let step = specs.iter().enumerate().find_map(|(place, spec)| {
-            let slot = self.slots.get(place)?;
+        let (resource, state) = specs.iter().enumerate().find_map(|(resource, spec)| {
+            let slot = self.slots.get(resource)?;
             let supplied = !slot.is_outdated && spec.after.iter().all(|need| sound.get(*need) == Some(&true));
             sound.push(supplied && slot.state == ResourceState::Running);
             let needed = |(user, spec): (usize, &ResourceSettings)| {
-                spec.after.contains(&place) && self.state(user) != ResourceState::Stopped
+                spec.after.contains(&resource) && self.state(user) != ResourceState::Stopped
             };
             let free = !specs.iter().enumerate().any(needed);
-            let gate = if self.gated.contains(&place) { self.gate } else { Gate::Start };
+            let gate = if self.gated.contains(&resource) { self.gate } else { Gate::Start };
             let wanted = up && supplied && gate != Gate::Stop;
             match slot.state {
                 ResourceState::Stopped if wanted && sure && gate == Gate::Start && now >= slot.not_before => {
-                    Some(Step::Start(place))
+                    Some((resource, ResourceState::Starting))
                 }
-                ResourceState::Broken if free => Some(Step::Stop(place)),
+                ResourceState::Broken if free => Some((resource, ResourceState::Stopping)),
                 ResourceState::Starting | ResourceState::Running if free && !wanted => {
-                    Some(Step::Stop(place))
+                    Some((resource, ResourceState::Stopping))
                 }
                 _ => None,
             }
         })?;
-        match step {
-            Step::Start(place) => self.set(place, ResourceState::Starting),
-            Step::Stop(place) => self.set(place, ResourceState::Stopping),
-        }
-        Some(step)
+        self.set(resource, state);
+        Some(if state == ResourceState::Starting {
+            Action::Start { resource }
+        } else {
+            Action::Stop { resource }
+        })
     }
 }

@@ -4,15 +4,16 @@ mod blocks;
 mod quorum;
 mod simulation;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::name::{InitiatorPort, Isid};
 
+use super::failures::Failures;
 use super::group::Group;
 use super::*;
 use crate::cluster::keys::{NodeId, Origin};
+use crate::node_daemon::outcome::{Exit, ResourceError};
 use crate::node_daemon::settings;
 use crate::node_daemon::settings::ClusterSettings;
 use crate::node_daemon::status::Status;
@@ -38,7 +39,7 @@ fn cluster(more: &str) -> ClusterSettings {
         {more}
         "#
     );
-    settings::parse("test", &text, Path::new("")).unwrap_or_else(|error| panic!("{error}"))
+    settings::parse("test", &text).unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Builds a cluster state from one character per node: `.` eligible, `p` no path, `f` group failed there, `l`
@@ -307,21 +308,21 @@ fn resources_follow_dependency_order() {
     assert_eq!(actions(&mut group), [Action::Claim { over: None }]);
     group.claimed(now, 7, true);
     assert_eq!(actions(&mut group), [Action::Start { resource: 0 }, Action::Start { resource: 1 }]);
-    group.started(now, 1, Ok(()));
+    group.started(now, 1);
     assert_eq!(actions(&mut group), []);
-    group.started(now, 0, Ok(()));
+    group.started(now, 0);
     assert_eq!(actions(&mut group), [Action::Start { resource: 2 }]);
-    group.started(now, 2, Ok(()));
+    group.started(now, 2);
     assert_eq!(group.share(now).phase, Phase::Online);
 
     // When a dependency fails, the dependent resource stops first, and then both start again.
-    group.broke(now, 1, "gone");
+    group.failed(now, 1, &Exit::Code(1).into(), false);
     assert_eq!(actions(&mut group), [Action::Stop { resource: 2 }]);
     group.stopped(now, 2, Ok(()));
     assert_eq!(actions(&mut group), [Action::Stop { resource: 1 }]);
     group.stopped(now, 1, Ok(()));
     assert_eq!(actions(&mut group), [Action::Start { resource: 1 }]);
-    group.started(now, 1, Ok(()));
+    group.started(now, 1);
     assert_eq!(actions(&mut group), [Action::Start { resource: 2 }]);
 
     // Draining the node while the last resource is starting stops that resource too.
@@ -329,11 +330,11 @@ fn resources_follow_dependency_order() {
     drained.wishes.set_drained(node(1), true, node(1));
     group.plan(now, &drained);
     assert_eq!(actions(&mut group), [Action::Stop { resource: 2 }]);
-    group.started(now, 2, Ok(()));
+    group.started(now, 2);
     group.stopped(now, 2, Ok(()));
     assert_eq!(actions(&mut group), [Action::Stop { resource: 0 }, Action::Stop { resource: 1 }]);
     group.stopped(now, 0, Ok(()));
-    group.stopped(now, 1, Err("it hangs".into()));
+    group.stopped(now, 1, Err(ResourceError::Unkillable));
     assert_eq!(actions(&mut group), [Action::Kill { again: false }]);
     group.killed(now);
     assert_eq!(actions(&mut group), [Action::Release]);
@@ -349,12 +350,12 @@ fn resource_start_is_cancelled_if_its_dependency_fails() {
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
     group.claimed(now, 7, true);
-    group.started(now, 0, Ok(()));
+    group.started(now, 0);
     actions(&mut group);
-    group.broke(now, 0, "gone");
+    group.failed(now, 0, &Exit::Code(1).into(), false);
     assert_eq!(actions(&mut group), [Action::Stop { resource: 1 }]);
     // Resource 1 failed only because its dependency did, so this does not count as a second failure.
-    group.started(now, 1, Err("there are no files".into()));
+    group.failed(now, 1, &Exit::Code(1).into(), false);
     group.stopped(now, 1, Ok(()));
     assert_eq!(actions(&mut group), [Action::Stop { resource: 0 }]);
     group.stopped(now, 0, Ok(()));
@@ -367,9 +368,9 @@ fn killed_to_start_again(now: Duration) -> Group {
     let cluster = cluster(r#"resource = [{ name = "r", start = "true", stop = "false" }]"#);
     let mut group = planned(&cluster, now);
     group.claimed(now, 1, true);
-    group.started(now, 0, Ok(()));
-    group.broke(now, 0, "it hangs");
-    group.stopped(now, 0, Err("it hangs".into()));
+    group.started(now, 0);
+    group.failed(now, 0, &Exit::Code(1).into(), false);
+    group.stopped(now, 0, Err(ResourceError::Unkillable));
     assert_eq!(actions(&mut group).last(), Some(&Action::Kill { again: true }));
     group
 }
@@ -403,11 +404,11 @@ fn hung_watchdog_process_is_killed_before_resources_restart() {
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
     group.claimed(now, 1, true);
-    group.started(now, 0, Ok(()));
+    group.started(now, 0);
     actions(&mut group);
     group.unguarded(now);
     assert_eq!(actions(&mut group), [Action::Kill { again: true }]);
-    group.started(now, 1, Err("it was killed".into()));
+    group.failed(now, 1, &Exit::Code(1).into(), false);
     group.confirmed(now + cluster.self_fence / 2);
     group.plan(now + cluster.self_fence / 2, &situation("o.."));
     assert_eq!(actions(&mut group), []);
@@ -518,8 +519,8 @@ fn resource_failure_is_not_counted_if_the_lun_was_preempted() {
     let now = Duration::from_secs(5);
     let mut group = planned(&cluster, now);
     group.claimed(now, 7, true);
-    group.started(now, 0, Ok(()));
-    group.broke(now, 0, "a write failed");
+    group.started(now, 0);
+    group.failed(now, 0, &Exit::Code(1).into(), false);
     assert_eq!(group.share(now).fitness, Eligibility::Failed);
     group.lost(now, "another node has taken it");
     assert_eq!(group.share(now).fitness, Eligibility::Able);

@@ -11,8 +11,7 @@ use crate::node_daemon::settings;
 /// The node `a` with this address, in a cluster of its own.
 fn cluster(address: &str) -> (ClusterSettings, NodeId) {
     let text = format!("cluster = \"lab\"\n[[node]]\nname = \"a\"\nid = 2\naddresses = [\"{address}\"]\n");
-    let cluster =
-        settings::parse("lab.toml", &text, Path::new("/etc")).unwrap_or_else(|error| panic!("{error}"));
+    let cluster = settings::parse("/etc/lab.toml", &text).unwrap_or_else(|error| panic!("{error}"));
     let node = cluster.node("a").unwrap();
     (cluster, node)
 }

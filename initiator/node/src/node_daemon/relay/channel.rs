@@ -1,12 +1,7 @@
 //! An authenticated, encrypted byte stream between two nodes that share the cluster secret.
 //!
-//! Both sides first send a greeting: [`MAGIC`], [`NOISE_MARK`] and 8 random bytes. If both greetings have the
-//! mark, a Noise handshake follows. Otherwise the peer is of release 0.1.0 or 0.1.1, which send 16 random
-//! bytes instead. If the old peer is the owner, it is served with the [`legacy`] frames. If it is the helper,
-//! it is not used.
-//!
-//! Both protocols derive their keys from both greetings, so an attacker who removes a mark makes the first
-//! frame fail authentication (compare RFC 8446 §4.1.3). That frame is a request without LUN data.
+//! Both sides first send a greeting: [`MAGIC`], [`NOISE_MARK`] and 8 random bytes. A Noise handshake follows,
+//! whose prologue binds both greetings. Each direction numbers its frames from zero.
 //!
 //! Each handshake message and frame is preceded by its length, in 4 bytes.
 
@@ -20,7 +15,6 @@ use tokio::io::{
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::legacy;
 use crate::cluster::membership::Secret;
 use crate::limits::{HELP_SILENCE, NBD_REPLY_LIMIT, RELAY_FRAME_LEN};
 use crate::tasks;
@@ -36,46 +30,13 @@ const NOISE_TAG_LEN: usize = 16;
 const NOISE_HANDSHAKE_LEN: usize = 32 + NOISE_TAG_LEN;
 
 /// The part of a greeting after [`MAGIC`].
-pub(super) type Nonce = [u8; 16];
+type Nonce = [u8; 16];
 
 /// This end's role. The owner connects to the helper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Side {
     Owner,
     Helper,
-}
-
-/// Protects the frames of one connection. Each direction numbers its frames from zero.
-enum Cipher {
-    Noise(StatelessTransportState),
-    Legacy(Box<legacy::Keys>),
-}
-
-impl Cipher {
-    /// The maximum payload of a frame and the overhead per frame, in bytes.
-    const fn limits(&self) -> (usize, usize) {
-        match self {
-            Self::Noise(_) => (NOISE_MESSAGE_LEN_MAX - NOISE_TAG_LEN, NOISE_TAG_LEN),
-            Self::Legacy(_) => (RELAY_FRAME_LEN, legacy::OVERHEAD),
-        }
-    }
-
-    fn encode(&self, number: u64, data: &[u8], frame: &mut [u8]) -> Option<usize> {
-        match self {
-            Self::Noise(noise) => noise.write_message(number, data, frame).ok(),
-            Self::Legacy(keys) => keys.sign(number, data, frame),
-        }
-    }
-
-    /// Returns `None` if the frame is forged, altered or out of order.
-    fn decode<'a>(&self, number: u64, frame: &'a [u8], buffer: &'a mut [u8]) -> Option<&'a [u8]> {
-        match self {
-            Self::Noise(noise) => {
-                noise.read_message(number, frame, buffer).ok().and_then(|len| buffer.get(..len))
-            }
-            Self::Legacy(keys) => keys.verify(number, frame),
-        }
-    }
 }
 
 /// Runs the handshake and returns the plaintext stream. The stream ends at the first frame that fails
@@ -92,30 +53,23 @@ pub(super) async fn secure(mut stream: TcpStream, secret: &Secret, side: Side) -
     mark.copy_from_slice(NOISE_MARK);
     getrandom::fill(random).map_err(io::Error::other)?;
     let theirs = greet(&mut stream, &ours).await?;
-    let (owner, helper) = match side {
-        Side::Owner => (ours, theirs),
-        Side::Helper => (theirs, ours),
+    let prologue = match side {
+        Side::Owner => [ours, theirs],
+        Side::Helper => [theirs, ours],
     };
-    let cipher = if theirs.starts_with(NOISE_MARK) {
-        Cipher::Noise(handshake(&mut stream, secret, side, &[owner, helper].concat()).await?)
-    } else if side == Side::Owner {
-        // Refuse a helper of an older release. It would neither replay lost writes nor report a snapshot
-        // revert, so reads could return stale data.
-        return Err(io::Error::other("it runs release 0.1.1 or older, which cannot forward safely"));
-    } else {
-        Cipher::Legacy(Box::new(legacy::Keys::new(secret, side, &owner, &helper)))
-    };
+    let cipher = handshake(&mut stream, secret, side, prologue.as_flattened()).await?;
     Ok(spawn(stream, cipher))
 }
 
 async fn greet(stream: &mut TcpStream, ours: &Nonce) -> io::Result<Nonce> {
     stream.write_all(&[MAGIC.as_slice(), ours].concat()).await?;
-    let (mut magic, mut theirs) = ([0; MAGIC.len()], Nonce::default());
+    let mut magic = [0; MAGIC.len()];
+    let mut theirs = Nonce::default();
     stream.read_exact(&mut magic).await?;
-    if magic != *MAGIC {
+    stream.read_exact(&mut theirs).await?;
+    if magic != *MAGIC || !theirs.starts_with(NOISE_MARK) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "incompatible relay protocol"));
     }
-    stream.read_exact(&mut theirs).await?;
     Ok(theirs)
 }
 
@@ -166,7 +120,7 @@ async fn read_frame<'a>(from: &mut (impl AsyncRead + Unpin), buffer: &'a mut [u8
 }
 
 /// Starts the task that copies between `stream` and the returned plaintext stream.
-fn spawn(stream: TcpStream, cipher: Cipher) -> DuplexStream {
+fn spawn(stream: TcpStream, cipher: StatelessTransportState) -> DuplexStream {
     let (near, far) = duplex(RELAY_FRAME_LEN);
     let (from_user, to_user) = split(far);
     let (from_network, to_network) = stream.into_split();
@@ -187,16 +141,16 @@ fn spawn(stream: TcpStream, cipher: Cipher) -> DuplexStream {
 async fn send(
     mut user: ReadHalf<DuplexStream>,
     mut network: impl AsyncWrite + Unpin,
-    cipher: &Cipher,
+    cipher: &StatelessTransportState,
 ) -> io::Result<()> {
-    let (data_len, overhead) = cipher.limits();
-    let (mut data, mut frame) = (vec![0; data_len], vec![0; 4 + data_len + overhead]);
+    let mut data = vec![0; NOISE_MESSAGE_LEN_MAX - NOISE_TAG_LEN];
+    let mut frame = vec![0; 4 + NOISE_MESSAGE_LEN_MAX];
     for number in 0_u64.. {
         let read = user.read(&mut data).await?;
         if read == 0 {
             break;
         }
-        let len = cipher.encode(number, &data[..read], &mut frame[4..]).ok_or(io::ErrorKind::InvalidInput)?;
+        let len = cipher.write_message(number, &data[..read], &mut frame[4..]).map_err(io::Error::other)?;
         write_frame(&mut network, &mut frame, len).await?;
     }
     network.shutdown().await
@@ -205,17 +159,17 @@ async fn send(
 async fn receive(
     mut network: impl AsyncRead + Unpin,
     mut user: WriteHalf<DuplexStream>,
-    cipher: &Cipher,
+    cipher: &StatelessTransportState,
 ) -> io::Result<()> {
-    let (data_len, overhead) = cipher.limits();
-    let (mut data, mut frame) = (vec![0; data_len], vec![0; data_len + overhead]);
+    let mut data = vec![0; NOISE_MESSAGE_LEN_MAX - NOISE_TAG_LEN];
+    let mut frame = vec![0; NOISE_MESSAGE_LEN_MAX];
     for number in 0_u64.. {
         let Ok(frame) = read_frame(&mut network, &mut frame).await else { break };
-        let Some(data) = cipher.decode(number, frame, &mut data) else {
+        let Ok(len) = cipher.read_message(number, frame, &mut data) else {
             tracing::warn!("a relay message failed authentication with the cluster secret");
             break;
         };
-        user.write_all(data).await?;
+        user.write_all(&data[..len]).await?;
     }
     user.shutdown().await
 }

@@ -7,7 +7,6 @@
 //! identify a claim.
 
 mod channel;
-mod legacy;
 
 use std::collections::HashMap;
 use std::io;
@@ -36,7 +35,6 @@ use channel::{Side, secure};
 pub struct ProxyRequest {
     /// The owner's node ID.
     pub node: u16,
-    /// The group's name.
     pub group: String,
     /// The LUN's index in the group.
     pub lun: usize,
@@ -53,8 +51,7 @@ pub(crate) enum Reply {
         key: u64,
         /// Milliseconds since the target last restarted, as far as the helper knows ([`Continued::quiet`]).
         quiet: u64,
-        /// The ID of the LUN's content as the helper found it, used to detect a revert or restore. Releases
-        /// 0.1.0 and 0.1.1 neither send nor read it.
+        /// The ID of the LUN's content as the helper found it, used to detect a revert or restore.
         content_id: Option<u64>,
     },
     /// Another node holds or has held the LUN ([`Refusal::Taken`]).
@@ -65,18 +62,17 @@ pub(crate) enum Reply {
 
 /// A received request that awaits its reply.
 #[derive(Debug)]
-pub struct IncomingRequest {
-    /// The request.
-    pub plea: ProxyRequest,
+pub(crate) struct IncomingRequest {
+    pub(crate) plea: ProxyRequest,
     /// The connection to the owner.
-    pub stream: DuplexStream,
+    pub(crate) stream: DuplexStream,
 }
 
 /// Sends a message as JSON, preceded by its length in 2 bytes.
 ///
 /// # Errors
 /// Fails if the connection is closed or the message is too long.
-pub async fn say(stream: &mut DuplexStream, what: &impl Serialize) -> io::Result<()> {
+pub(crate) async fn say(stream: &mut DuplexStream, what: &impl Serialize) -> io::Result<()> {
     let bytes = serde_json::to_vec(what)?;
     stream.write_u16(u16::try_from(bytes.len()).map_err(io::Error::other)?).await?;
     stream.write_all(&bytes).await
@@ -155,7 +151,7 @@ pub(super) fn check_content(expected: Option<u64>, found: Option<u64>) -> Result
 }
 
 /// Accepts redirection requests from other nodes, and passes each request to its group's storage task.
-pub async fn listen(
+pub(crate) async fn listen(
     listener: TcpListener,
     secret: Secret,
     groups: Arc<HashMap<String, mpsc::UnboundedSender<IncomingRequest>>>,

@@ -97,7 +97,6 @@ impl GroupSettings {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
 
     use crate::node_daemon::settings::parse;
 
@@ -112,7 +111,7 @@ mod tests {
     #[test]
     fn only_settings_outside_groups_need_a_restart() {
         let portals = r#"portals = { "iqn.2026-11.org.example:t" = ["10.0.1.9"] }"#;
-        let before = parse("x", TEXT, Path::new("")).unwrap();
+        let before = parse("x", TEXT).unwrap();
         for (from, to, keys) in [
             ("misses = 5", "misses = 6", &["`misses`"][..]),
             ("misses = 5", portals, &["`portals`"]),
@@ -121,14 +120,14 @@ mod tests {
             (r#"name = "b","#, r#"name = "b", metrics = "10.0.0.2:2","#, &[]),
             ("t/0", "t/1", &[]),
         ] {
-            let next = parse("x", &TEXT.replace(from, to), Path::new("")).unwrap();
+            let next = parse("x", &TEXT.replace(from, to)).unwrap();
             assert_eq!(before.keys_needing_restart(&next, before.node("a").unwrap()), keys, "{to}");
         }
     }
 
     #[test]
     fn resource_is_kept_if_only_its_position_changes() {
-        let group = |text: &str| parse("x", text, Path::new("")).unwrap().groups.remove(0);
+        let group = |text: &str| parse("x", text).unwrap().groups.remove(0);
         let before = group(TEXT);
         for (from, to, kept) in [
             ("resource = [", r#"resource = [{ name = "w", run = "w" }, "#, [true, true]),

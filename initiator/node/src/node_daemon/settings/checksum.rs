@@ -9,12 +9,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use lunkeep_common::text::url::Url;
+
 use super::model::{
     ClusterSettings, Failback, GroupSettings, Isolated, LunSettings, NodeSettings, PathLost,
     ResourceSettings, Start, StopFailure,
 };
 use crate::cluster::keys::NodeId;
-use crate::iscsi::engine::url::Url;
 use crate::node_daemon::agent::Agent;
 
 /// The defaults of release 0.1.0. The checksum uses them for omitted keys, even if the current defaults
@@ -23,7 +24,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl ClusterSettings {
-    pub fn checksum(&self) -> u32 {
+    pub(crate) fn checksum(&self) -> u32 {
         let Self {
             name,
             tag,
@@ -68,7 +69,7 @@ fn node_id(id: NodeId) -> String {
 
 fn lun(lun: &LunSettings) -> String {
     let LunSettings { name, url, secret_file } = lun;
-    let Url { user, password, portal, target, lun } = url;
+    let Url { user, password, portal, target, lun, arguments: _ } = url;
     format!(
         "LunSpec {{ name: {}, url: Url {{ user: {}, password: {}, portal: TargetAddress {{ host: {}, port: {}, \
          portal_group: {} }}, target: {}, lun: Lun({}) }}, secret_file: {} }}",
@@ -246,7 +247,7 @@ mod tests {
     use crate::node_daemon::settings::parse;
 
     fn checksum(text: &str) -> u32 {
-        parse("x", text, Path::new("")).unwrap_or_else(|error| panic!("{error}")).checksum()
+        parse("x", text).unwrap_or_else(|error| panic!("{error}")).checksum()
     }
 
     const KEYS_0_1_0: &str = include_str!("../../../testdata/keys-0.1.0.toml");
@@ -261,7 +262,7 @@ mod tests {
 
     #[test]
     fn ocf_agent_timeouts_do_not_affect_the_checksum() {
-        let mut cluster = parse("x", KEYS_0_1_1, Path::new("")).unwrap();
+        let mut cluster = parse("x", KEYS_0_1_1).unwrap();
         for resource in &mut cluster.groups[0].resources {
             (resource.advertised.start, resource.advertised.stop) = (Duration::MAX, Duration::MAX);
         }

@@ -1,15 +1,14 @@
 //! The node's configuration: one TOML file, the same on all nodes, parsed once into [`ClusterSettings`].
 //!
 //! `tables` is the syntax of the file. `resolve` validates it and collects every problem, so that one run
-//! shows them all. A new key needs a documented field in `tables`, a field in `model`, a line in `resolve` and
-//! an entry in [`tables::KEYS`].
+//! shows them all. A new key needs a documented field in `tables`, a field in `model` and a line in `resolve`.
 
 mod changes;
 mod checksum;
 mod model;
 mod resolve;
 pub mod secrets;
-pub mod tables;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod time;
@@ -18,11 +17,12 @@ use std::path::Path;
 
 use lunkeep_common::config::{ConfigError, Problem, encoding};
 pub(crate) use model::StopFailure;
-pub use model::{ClusterSettings, GroupSettings, LunSettings, NodeSettings, ResourceSettings};
-
-pub use model::{Failback, Isolated, PathLost, Portals, Start};
+pub use model::{
+    ClusterSettings, Failback, GroupSettings, Isolated, LunSettings, NodeSettings, PathLost, Portals,
+    ResourceSettings, Start,
+};
 pub(super) use resolve::devices::abort as device_abort;
-pub use resolve::{resolve, tag_of};
+pub use resolve::tag_of;
 
 use crate::cluster::keys::NodeId;
 use crate::limits::CONFIG_LEN_MAX;
@@ -41,35 +41,40 @@ pub enum LoadError {
 /// Reads the file at `path`, finds the node called `name` (by default the host name) and checks the secret
 /// files that it needs. Relative paths start at the file's directory.
 pub fn load(path: &Path, name: Option<&str>) -> Result<(ClusterSettings, NodeId), LoadError> {
-    let (file, text) = (path.display().to_string(), read(path)?);
-    let directory = path.parent().unwrap_or(Path::new(""));
-    let error = |problems| ConfigError::new(&file, &text, problems);
-    let tables = deserialize(&file, &text).map_err(LoadError::Wrong)?;
-    let cluster = resolve(&tables, directory).map_err(|problems| LoadError::Wrong(error(problems)))?;
-    secrets::require(&cluster, path).map_err(|problem| LoadError::Wrong(error(vec![problem])))?;
-    let cluster = ClusterSettings { file: Some(path.to_owned()), ..cluster };
+    let text = read_text(path)?;
+    let (tables, cluster) = parse_tables(path, &text).map_err(LoadError::Wrong)?;
+    let error = |problems| ConfigError::new(&path.display().to_string(), &text, problems);
+    secrets::require(&cluster).map_err(|problem| LoadError::Wrong(error(vec![problem])))?;
     let unknown = if name.is_some() { LoadError::Wrong } else { LoadError::Missing };
     let node = find_node(&cluster, name).map_err(|problem| unknown(error(vec![problem])))?;
-    let problems = secrets::check(&tables, directory, &cluster, node);
+    let problems = secrets::check(&tables, &cluster, node);
     if problems.is_empty() { Ok((cluster, node)) } else { Err(LoadError::Missing(error(problems))) }
 }
 
-/// Returns the text of a configuration file.
-pub fn read(path: &Path) -> Result<String, LoadError> {
+/// Reads the file at `path`, but none of the secret files.
+pub fn read(path: &Path) -> Result<ClusterSettings, LoadError> {
+    parse(path, &read_text(path)?).map_err(LoadError::Wrong)
+}
+
+fn read_text(path: &Path) -> Result<String, LoadError> {
     let unreadable =
         |reason: String| LoadError::Wrong(ConfigError::unreadable(path.display().to_string(), &reason));
     let file = std::fs::File::open(path).map_err(|error| unreadable(error.to_string()))?;
-    encoding::read(file, CONFIG_LEN_MAX).map_err(unreadable)
+    encoding::read(file, CONFIG_LEN_MAX).map_err(|error| unreadable(error.to_string()))
 }
 
-/// Parses `text` without reading any file. `name` is the file name for error messages.
-pub fn parse(name: &str, text: &str, directory: &Path) -> Result<ClusterSettings, ConfigError> {
-    resolve(&deserialize(name, text)?, directory).map_err(|problems| ConfigError::new(name, text, problems))
+/// Parses `text` as the content of the file at `path`, without reading any file.
+pub fn parse(path: impl AsRef<Path>, text: &str) -> Result<ClusterSettings, ConfigError> {
+    Ok(parse_tables(path.as_ref(), text)?.1)
 }
 
-fn deserialize(name: &str, text: &str) -> Result<tables::File, ConfigError> {
-    toml::from_str(text)
-        .map_err(|error| ConfigError::toml(name, text, error.span(), error.message(), &tables::DICTIONARY))
+fn parse_tables(path: &Path, text: &str) -> Result<(tables::File, ClusterSettings), ConfigError> {
+    let name = path.display().to_string();
+    let tables =
+        toml::from_str(text).map_err(|error| ConfigError::from_toml(&name, text, &error, &tables::HINTS))?;
+    let cluster =
+        resolve::resolve(&tables, path).map_err(|problems| ConfigError::new(&name, text, problems))?;
+    Ok((tables, cluster))
 }
 
 fn find_node(cluster: &ClusterSettings, name: Option<&str>) -> Result<NodeId, Problem> {

@@ -7,14 +7,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
-use lunkeep_common::text::{TargetAddress, url};
+use lunkeep_common::text::url::{self, Url};
+use lunkeep_common::text::{TargetAddress, shell};
 
 use crate::cluster::keys::NodeId;
-use crate::iscsi::engine::url::Url;
 use crate::limits::AGENT_TIMEOUT_MIN;
 use crate::node_daemon::agent::{Agent, Operation, Timeouts};
 use crate::node_daemon::guard::Launch;
-use crate::supervisor::quoted;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -25,7 +24,7 @@ pub type Portals = HashMap<IscsiName, Vec<TargetAddress>>;
 #[derive(Clone, Debug)]
 pub struct ClusterSettings {
     /// The file from which a reload reads the settings again.
-    pub(crate) file: Option<PathBuf>,
+    pub(crate) file: PathBuf,
     pub name: String,
     /// Prefix of the cluster's reservation keys.
     pub tag: NonZeroU16,
@@ -40,7 +39,6 @@ pub struct ClusterSettings {
     pub join_wait: Duration,
     pub secret_file: Option<PathBuf>,
     pub portals: Portals,
-    /// The watchdog device.
     pub watchdog: Option<PathBuf>,
     /// Maximum bytes of unflushed writes that each exclusive claim buffers for replay after a target crash.
     pub(crate) replay_buffer: u64,
@@ -52,7 +50,7 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    pub(crate) fn node(&self, name: &str) -> Option<NodeId> {
+    pub fn node(&self, name: &str) -> Option<NodeId> {
         self.nodes.iter().find(|(_, node)| node.name == name).map(|(id, _)| *id)
     }
 
@@ -65,8 +63,22 @@ impl ClusterSettings {
         self.groups.iter().find(|group| group.name == name)
     }
 
+    /// The groups that `node` may run.
+    pub(crate) fn groups_of(&self, node: NodeId) -> impl Iterator<Item = &GroupSettings> {
+        self.groups.iter().filter(move |group| group.nodes.contains(&node))
+    }
+
+    /// Whether `node` listens for redirected I/O.
+    pub(crate) fn relays(&self, node: NodeId) -> bool {
+        self.groups_of(node).any(|group| group.path_lost == PathLost::Redirect)
+    }
+
+    pub(crate) fn addresses(&self, node: NodeId) -> &[SocketAddr] {
+        self.nodes.get(&node).map_or(&[], |node| &node.addresses)
+    }
+
     /// The listen address of the node's metrics.
-    pub fn metrics(&self, node: NodeId) -> Option<SocketAddr> {
+    pub(crate) fn metrics(&self, node: NodeId) -> Option<SocketAddr> {
         self.nodes.get(&node)?.metrics
     }
 }
@@ -164,13 +176,13 @@ impl LunSettings {
     /// The LUN's arguments for a suggested `lunkeep-initiator` command, quoted for a shell.
     pub(crate) fn arguments(&self) -> String {
         let chap = self.url.user.as_ref().zip(self.secret_file.as_ref()).map(|(user, file)| {
-            format!(" --chap-user {} --chap-secret-file {}", quoted(user), quoted(&file.to_string_lossy()))
+            format!(" --chap-user {} --chap-secret-file {}", shell(user), shell(&file.to_string_lossy()))
         });
-        quoted(&self.address()) + &chap.unwrap_or_default()
+        shell(&self.address()) + &chap.unwrap_or_default()
     }
 
     /// The suffix of the LUN's environment variables.
-    pub fn variable(&self) -> String {
+    pub(crate) fn variable(&self) -> String {
         let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
         self.name.chars().map(plain).collect()
     }
@@ -179,7 +191,7 @@ impl LunSettings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResourceSettings {
     pub name: String,
-    pub agent: Agent,
+    pub(crate) agent: Agent,
     pub start: Start,
     /// The stop command. If there is none, a `run` process is stopped with SIGTERM.
     pub stop: Option<Vec<String>>,
@@ -212,7 +224,7 @@ pub(crate) enum StopFailure {
 
 impl ResourceSettings {
     /// A resource with plain commands and default settings.
-    pub const fn new(name: String, start: Start) -> Self {
+    pub(crate) const fn new(name: String, start: Start) -> Self {
         Self {
             name,
             agent: Agent::Commands,
@@ -232,9 +244,15 @@ impl ResourceSettings {
         }
     }
 
+    /// The program that starts it.
+    pub(crate) fn program(&self) -> &str {
+        let (Start::Command(words) | Start::Process(words)) = &self.start;
+        words.first().map_or("", String::as_str)
+    }
+
     /// The timeout of `operation`. An OCF agent advertises minimum timeouts, so they can only raise the
     /// defaults.
-    pub fn timeout(&self, operation: Operation) -> Duration {
+    pub(crate) fn timeout(&self, operation: Operation) -> Duration {
         match operation {
             Operation::Run | Operation::Start => {
                 self.start_timeout.unwrap_or(START_TIMEOUT.max(self.advertised.start))
@@ -248,7 +266,12 @@ impl ResourceSettings {
     }
 
     /// Prepares `command` as an operation of the resource. `group` is the environment of the whole group.
-    pub fn launch(&self, operation: Operation, command: &[String], group: &[(String, String)]) -> Launch {
+    pub(crate) fn launch(
+        &self,
+        operation: Operation,
+        command: &[String],
+        group: &[(String, String)],
+    ) -> Launch {
         let interval = if operation == Operation::Monitor { self.interval } else { Duration::ZERO };
         let mut environment = group.to_vec();
         environment.push(("LUNKEEP_RESOURCE".into(), self.name.clone()));

@@ -5,81 +5,17 @@
 
 use std::collections::BTreeMap;
 
-use lunkeep_common::config::Dictionary;
+use lunkeep_common::config::Hints;
 use serde::Deserialize;
 use toml::Spanned;
 
 /// A value and its position in the file.
-pub type At<T> = Spanned<T>;
-
-/// Every table with its keys, for error messages.
-pub const KEYS: [(&str, &[&str]); 6] = [
-    (
-        "",
-        &[
-            "cluster",
-            "tag",
-            "state",
-            "heartbeat",
-            "misses",
-            "self_fence",
-            "join_wait",
-            "secret_file",
-            "portals",
-            "watchdog",
-            "replay_buffer",
-            "node",
-            "coordinator",
-            "group",
-        ],
-    ),
-    ("node", &["name", "id", "addresses", "votes", "initiator", "metrics"]),
-    ("coordinator", &["name", "url", "user", "secret_file"]),
-    (
-        "group",
-        &[
-            "name",
-            "nodes",
-            "nodes_at_once",
-            "failback",
-            "isolated",
-            "restarts",
-            "restart_window",
-            "retry_after",
-            "path_wait",
-            "path_lost",
-            "lun",
-            "resource",
-        ],
-    ),
-    ("group.lun", &["name", "url", "user", "secret_file", "device"]),
-    (
-        "group.resource",
-        &[
-            "name",
-            "ocf",
-            "params",
-            "systemd",
-            "run",
-            "start",
-            "stop",
-            "monitor",
-            "user",
-            "env",
-            "directory",
-            "after",
-            "needs_quorum",
-            "start_timeout",
-            "stop_timeout",
-            "interval",
-            "on_stop_failure",
-        ],
-    ),
-];
+pub(crate) type At<T> = Spanned<T>;
 
 /// Hints for error messages about unknown keys.
-pub const DICTIONARY: Dictionary = Dictionary {
-    keys: &KEYS,
+pub(crate) const HINTS: Hints = Hints {
+    arrays: &["node", "coordinator", "group", "lun", "resource"],
+    tables: &[],
     elsewhere: &[
         ("nodes", "write one [[node]] for each node"),
         ("groups", "write one [[group]] for each group"),
@@ -94,7 +30,6 @@ pub const DICTIONARY: Dictionary = Dictionary {
         ("preferred", "`nodes` is in the order of preference"),
         ("target", "the target is a part of `url`, such as iscsi://10.0.0.1/iqn.2026-11.org.example:disk/0"),
     ],
-    same_as: &[],
 };
 
 /// Configuration
@@ -103,7 +38,7 @@ pub const DICTIONARY: Dictionary = Dictionary {
 /// reports everything that would prevent a start.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct File {
+pub(crate) struct File {
     /// Cluster name.
     pub(crate) cluster: At<String>,
     /// Reservation key prefix, 1 to 65535. Default: derived from the name.
@@ -146,7 +81,7 @@ pub struct File {
 /// `[[node]]`
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Node {
+pub(crate) struct Node {
     /// Matched against the host name or `--name`.
     pub(crate) name: At<String>,
     /// Node number, up to 4095. Default: position in the list.
@@ -167,7 +102,7 @@ pub struct Node {
 /// One, three or five dedicated LUNs of a few MiB, preferably on different targets.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Coordinator {
+pub(crate) struct Coordinator {
     /// Name in messages. Default: position in the list.
     pub(crate) name: Option<At<String>>,
     /// `iscsi://host[:port]/target/lun`.
@@ -179,7 +114,7 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    pub fn to_lun(&self) -> Lun {
+    pub(crate) fn to_lun(&self) -> Lun {
         let (name, user, secret_file) = (self.name.clone(), self.user.clone(), self.secret_file.clone());
         Lun { name, url: self.url.clone(), user, secret_file, device: None }
     }
@@ -188,7 +123,7 @@ impl Coordinator {
 /// `[[group]]`
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Group {
+pub(crate) struct Group {
     /// Group name.
     pub(crate) name: At<String>,
     /// Allowed nodes, in order of preference. Default: all, ordered differently per group.
@@ -231,7 +166,7 @@ pub struct Group {
 /// Resources reach LUNs only through `device` or NBD.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Lun {
+pub(crate) struct Lun {
     /// Suffix of the LUN's environment variables, which must be unique in the group.
     /// Default: position, from 0.
     pub(crate) name: Option<At<String>>,
@@ -269,7 +204,7 @@ pub(crate) enum Device {
 /// group's LUNs.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Resource {
+pub(crate) struct Resource {
     /// Resource name.
     pub(crate) name: At<String>,
     /// [OCF agent](../operating/clusters.md#ocf-agents), such as `"heartbeat:IPaddr2"`.
@@ -324,7 +259,7 @@ pub(crate) enum Value {
 /// A command: a line for the shell, or a program and its arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(untagged, expecting = "a shell command line, or a list of a program and its arguments")]
-pub enum CommandLine {
+pub(crate) enum CommandLine {
     /// For `/bin/sh -c`.
     Line(String),
     /// A program and its arguments.

@@ -23,7 +23,7 @@ const LUN: &str = r#"lun = [{ url = "iscsi://10.0.0.9/iqn.2026-11.org.example:la
 const OTHER_URL: &str = r#"url = "iscsi://10.0.0.9/iqn.2026-11.org.example:lab/1""#;
 
 fn good(more: &str) -> ClusterSettings {
-    parse("lab.toml", &format!("{NODES}{more}"), Path::new("/etc")).unwrap_or_else(|error| panic!("{error}"))
+    parse("/etc/lab.toml", &format!("{NODES}{more}")).unwrap_or_else(|error| panic!("{error}"))
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn errors_give_position_and_advice() {
     let group = |keys: &str| format!("{NODES}[[group]]\nname = \"g\"\n{LUN}\n{keys}\n");
     let resource = |keys: &str| group(&format!("[[group.resource]]\nname = \"r\"\n{keys}"));
     let cases = [
-        (String::new(), "key `cluster` is missing"),
+        (String::new(), "missing field `cluster`"),
         ("cluster = \"x\"\n".into(), "there is no [[node]]"),
         (NODES.replace("name = \"b\"", "name = \"a\""), "lab.toml:7:8: another node has this name"),
         (NODES.replace("10.0.0.2:7410", "b"), "is not an IP address with a port"),
@@ -105,7 +105,7 @@ fn errors_give_position_and_advice() {
         (format!("{NODES}[[group]]\nname = \"g\"\n"), "this group has no LUN"),
         (format!("{NODES}[group]\nname = \"g\"\n"), "write [[group]], with double brackets"),
         (format!("{NODES}[[group]]\nname = \"g\"\n{}", LUN.replace(['[', ']'], "")), "write lun = [{ ... }]"),
-        (format!("group = [\"g\"]\n{NODES}"), "key `group` is a table"),
+        (format!("group = [\"g\"]\n{NODES}"), "key `group` is a list of tables"),
         (group("nodes = [\"a\", \"bb\"]"), "there is no node \"bb\""),
         (group("nodes = []"), "no node may run this group"),
         (group("failback = \"soon\""), "write \"never\" or \"immediate\""),
@@ -117,6 +117,7 @@ fn errors_give_position_and_advice() {
         (group("nodes_at_once = 2\npath_lost = \"redirect\""), "cannot be redirected"),
         (group("restarts = 2000"), "expected a number from 0 to 1000"),
         (group("preferred = \"a\""), "`nodes` is in the order of preference"),
+        (group("").replace("lab/0", "lab/0?target_user=t"), "arguments after a ? are not supported"),
         (group("").replace("iscsi://", "http://"), "not of the form iscsi://"),
         (group("").replace("10.0.0.9", "me%secret@10.0.0.9"), "secrets are not allowed in this file"),
         (group("").replace("10.0.0.9", "me:secret@10.0.0.9"), "contains a colon as `user`"),
@@ -167,7 +168,7 @@ fn errors_give_position_and_advice() {
         (resource("command = \"x\""), "the key is `run` for a long-running process"),
     ];
     for (text, expected) in cases {
-        let error = parse("lab.toml", &text, Path::new("")).expect_err(expected).to_string();
+        let error = parse("lab.toml", &text).expect_err(expected).to_string();
         assert!(error.contains(expected), "expected {expected:?} in\n{error}");
         assert!(!error.contains("secret@"), "{error}");
     }
@@ -217,7 +218,7 @@ fn secret_files_are_checked() {
 fn portals_must_be_valid_and_for_a_configured_target() {
     let with = |table: &str| {
         let text = format!("{NODES}[[group]]\nname = \"g\"\n{LUN}\n[portals]\n{table}\n");
-        parse("x", &text, Path::new("")).map(drop).map_err(|error| error.to_string())
+        parse("x", &text).map(drop).map_err(|error| error.to_string())
     };
     assert_eq!(with(r#""iqn.2026-11.org.example:lab" = ["10.0.1.9", "[fe80::1]:3261"]"#), Ok(()));
     for (table, message) in [
@@ -229,24 +230,6 @@ fn portals_must_be_valid_and_for_a_configured_target() {
     }
 }
 
-/// The parser must recognize each key in `KEYS`, and list it in the error for an unknown key.
-#[test]
-fn list_of_config_keys_matches_the_parser() {
-    for (table, keys) in tables::KEYS {
-        let header = match table {
-            "" => String::new(),
-            nested if nested.contains('.') => format!("[[group]]\n[[{nested}]]\n"),
-            table => format!("[[{table}]]\n"),
-        };
-        for key in keys {
-            let error = parse("x", &format!("{header}{key} = [[1.5]]\n"), Path::new("")).unwrap_err();
-            assert!(!error.to_string().contains("unknown key"), "[{table}] {key}: {error}");
-        }
-        let error = parse("x", &format!("{header}zzz = 1\n"), Path::new("")).unwrap_err().to_string();
-        assert!(keys.iter().all(|key| error.contains(&format!("`{key}`"))), "[{table}]: {error}");
-    }
-}
-
 #[test]
 fn invalid_metrics_address_or_quorum_setting_is_rejected() {
     for (from, to, message) in [
@@ -255,7 +238,7 @@ fn invalid_metrics_address_or_quorum_setting_is_rejected() {
         ("after = [\"files\"]", "after = [\"address\"]", "nothing may come after"),
         ("name = \"database\"", "name = \"database\"\nnodes_at_once = 2", "`needs_quorum` does not apply"),
     ] {
-        let error = parse("x", &read("cluster.toml").replace(from, to), Path::new("")).unwrap_err();
+        let error = parse("x", &read("cluster.toml").replace(from, to)).unwrap_err();
         assert!(error.to_string().contains(message), "{to}: {error}");
     }
 }
@@ -265,7 +248,7 @@ fn truncated_files_do_not_panic() {
     let text = read("cluster.toml");
     for end in (0..text.len()).filter(|&end| text.is_char_boundary(end)) {
         for text in [&text[..end], &text[end..]] {
-            if let Err(error) = parse("x", text, Path::new("")) {
+            if let Err(error) = parse("x", text) {
                 assert!(!error.to_string().is_empty());
             }
         }

@@ -4,9 +4,12 @@ use std::time::Duration;
 
 const UNITS: [(&str, u64); 4] = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)];
 
-pub(super) fn parse(text: &str) -> Result<Duration, String> {
-    let wrong =
-        || format!("invalid duration {text:?}: expected a number and a unit, such as 200ms, 5s, 10m or 2h");
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid duration {0:?}: expected a number and a unit, such as 200ms, 5s, 10m or 2h")]
+pub(super) struct InvalidDuration(String);
+
+pub(super) fn parse(text: &str) -> Result<Duration, InvalidDuration> {
+    let wrong = || InvalidDuration(text.to_owned());
     let end = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
     let (number, unit) = text.split_at(end);
     let (_, millis) = UNITS.iter().find(|(name, _)| *name == unit.trim()).ok_or_else(wrong)?;
@@ -35,7 +38,7 @@ mod tests {
         assert_eq!(parse("5 s"), Ok(Duration::from_secs(5)));
         for text in ["", "5", "s", "-1s", "1.5s", "5 days", "99999999999999999999s", "18446744073709551615h"]
         {
-            assert!(parse(text).unwrap_err().contains("invalid duration"), "{text}");
+            assert!(parse(text).unwrap_err().to_string().contains("invalid duration"), "{text}");
         }
     }
 }

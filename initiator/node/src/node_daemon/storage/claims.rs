@@ -15,16 +15,12 @@ use crate::node_daemon::policy::{Held, Refusal};
 use crate::tasks;
 
 impl Task {
-    pub(super) async fn claim(&mut self, over: Option<EvictionProof>) {
+    pub(super) async fn claim(&mut self, mut over: Option<EvictionProof>) {
         let mut first = None;
         for number in 0..self.units.len() {
-            let own = match first {
-                None => over.clone(),
-                // The node that claims the first LUN owns the whole group. It may therefore preempt the
-                // remaining LUNs without evidence that their holder has left the cluster.
-                Some(_) => None,
-            };
-            match self.claim_one(number, own, first.is_some()).await {
+            // The node that claims the first LUN owns the whole group. It may therefore preempt the
+            // remaining LUNs without evidence that their holder has left the cluster.
+            match self.claim_one(number, over.take(), first.is_some()).await {
                 Ok(epoch) => first = first.or(Some(epoch)),
                 Err(refusal) => {
                     // Park the LUNs that were already claimed, so that other nodes can take them.
@@ -44,7 +40,7 @@ impl Task {
             }
             Err(reason) => {
                 self.leave().await;
-                self.report(StorageEvent::Refused(Refusal::Unfit(reason)));
+                self.report(StorageEvent::Refused(Refusal::Unfit(reason.to_string())));
             }
         }
     }

@@ -20,7 +20,7 @@ use crate::tasks;
 
 /// An event from a group's storage task.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StorageEvent {
+pub(crate) enum StorageEvent {
     /// `Ok` if every LUN has a session, or else the reason why one has none.
     Path(Result<(), String>),
     /// Reports which disk is behind one of the group's LUNs, as a checksum of the disk's identity.
@@ -67,18 +67,26 @@ pub enum StorageEvent {
 }
 
 /// A command to the storage task.
-pub(super) enum Command {
+pub(crate) enum Command {
+    /// Claim the LUNs. `StorageEvent::Claimed` or `StorageEvent::Refused` follows.
     Claim(Option<EvictionProof>),
+    /// The group's programs are being killed. Requests then fail if a LUN is unreachable, because a process
+    /// blocked on I/O in the kernel cannot die.
     Killing,
-    /// Release the LUNs once this future completes.
+    /// Park the LUNs once this future completes, which must mean that nothing uses them.
+    /// `StorageEvent::Released` follows.
     Release(Pin<Box<dyn Future<Output = ()> + Send>>),
+    /// Redirect the unreachable LUNs through this helper. `StorageEvent::Redirected` or
+    /// `StorageEvent::NotRedirected` follows.
     Redirect(NodeId),
+    /// Stop holding LUNs on behalf of another node. `StorageEvent::Lent` follows.
     Recall,
+    /// Fence a node from the shared LUNs, and free its locks.
     Fence(NodeId, Evidence),
 }
 
 /// A handle to the task that manages a group's LUNs.
-pub struct Storage {
+pub(crate) struct Storage {
     commands: UnboundedSender<Command>,
     pleas: UnboundedSender<IncomingRequest>,
     task: AbortHandle,
@@ -87,7 +95,7 @@ pub struct Storage {
 impl Storage {
     /// Starts the storage task, which logs in to each LUN. Each session uses its own initiator port (ISID),
     /// numbered consecutively from `slot`. Events go to `reports`, tagged with `group`.
-    pub fn spawn(
+    pub(crate) fn spawn(
         context: StorageContext,
         group: usize,
         spec: &GroupSettings,
@@ -122,47 +130,12 @@ impl Storage {
     }
 
     /// The channel for other nodes' redirection requests.
-    #[must_use]
-    pub fn pleas(&self) -> UnboundedSender<IncomingRequest> {
+    pub(crate) fn pleas(&self) -> UnboundedSender<IncomingRequest> {
         self.pleas.clone()
     }
 
-    /// Redirects the unreachable LUNs through `helper`. `StorageEvent::Redirected` or
-    /// `StorageEvent::NotRedirected` follows.
-    pub fn redirect(&self, helper: NodeId) {
-        drop(self.commands.send(Command::Redirect(helper)));
-    }
-
-    /// Fences a node from the shared LUNs, and frees its locks.
-    pub fn fence(&self, node: NodeId, evidence: Evidence) {
-        drop(self.commands.send(Command::Fence(node, evidence)));
-    }
-
-    /// Stops holding LUNs on behalf of another node. `StorageEvent::Lent` follows.
-    pub fn recall(&self) {
-        drop(self.commands.send(Command::Recall));
-    }
-
-    /// Claims the LUNs. `StorageEvent::Claimed` or `StorageEvent::Refused` follows.
-    pub fn claim(&self, over: Option<EvictionProof>) {
-        drop(self.commands.send(Command::Claim(over)));
-    }
-
-    /// Reports that the group's programs are being killed. Requests then fail if a LUN is unreachable,
-    /// because a process blocked on I/O in the kernel cannot die.
-    pub fn begin_kill(&self) {
-        drop(self.commands.send(Command::Killing));
-    }
-
-    #[doc(hidden)]
-    pub fn let_go(&self) {
-        self.begin_kill();
-    }
-
-    /// Parks the LUNs once `free` completes, which must mean that nothing uses them. `StorageEvent::Released`
-    /// follows.
-    pub fn release(&self, free: impl Future<Output = ()> + Send + 'static) {
-        drop(self.commands.send(Command::Release(Box::pin(free))));
+    pub(crate) fn send(&self, command: Command) {
+        drop(self.commands.send(command));
     }
 }
 
@@ -174,19 +147,22 @@ impl Drop for Storage {
 
 /// The node's identity, settings and directories, for its storage tasks.
 #[derive(Clone, Debug)]
-pub struct StorageContext {
-    /// The cluster's configuration.
+pub(crate) struct StorageContext {
     pub(crate) cluster: Arc<ClusterSettings>,
     /// This node.
     pub(crate) node: NodeId,
     /// The state directory with this node's initiator name and ISIDs.
     pub(crate) state: StateFolder,
-    /// Overrides the state directory's initiator name.
-    pub(crate) initiator: Option<IscsiName>,
     /// The directory for NBD sockets.
     pub(crate) sockets: PathBuf,
-    /// The cluster's shared secret.
     pub(crate) secret: Secret,
     /// The initiator ports of the cluster's nodes.
     pub(crate) peers: Peers,
+}
+
+impl StorageContext {
+    /// The configured initiator name, which overrides that of the state directory.
+    pub(crate) fn initiator(&self) -> Option<&IscsiName> {
+        self.cluster.nodes.get(&self.node)?.initiator.as_ref()
+    }
 }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use lunkeep_common::login::ChapCredentials;
+use lunkeep_common::login::{ChapCredentials, OfferError};
+use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::TargetAddress;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc::UnboundedSender;
@@ -11,32 +12,46 @@ use super::{StorageContext, UnitEvent};
 use crate::block::{BlockDevice, Event, Limits, LunConfig, OpenError};
 use crate::cluster::claim::Mode;
 use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, ClaimedConfig};
-use crate::iscsi::engine::state::Slot;
-use crate::iscsi::engine::{Config, chap, secret};
+use crate::iscsi::engine::secret::{SecretError, read_chap};
+use crate::iscsi::engine::state::{Slot, StateError};
+use crate::iscsi::engine::{Config, chap};
 use crate::iscsi::session::Timing;
 use crate::node_daemon::settings::LunSettings;
 
+/// Why there is no session to a LUN.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LoginError {
+    #[error("{0}: {1}")]
+    Port(IscsiName, StateError),
+    #[error("{0}: {1}")]
+    Offer(IscsiName, OfferError),
+    #[error(transparent)]
+    Secret(#[from] SecretError),
+    #[error("cannot get random bytes: {0}")]
+    Random(#[from] getrandom::Error),
+    #[error("{0}: {1}")]
+    Open(IscsiName, ClaimError),
+    #[error("{0}: {1}; if the disk was replaced on purpose, restart the node daemons")]
+    Replaced(IscsiName, ClaimError),
+}
+
 /// Locks the initiator port (ISID) with index `slot` on this node, and builds the settings for logging in to
 /// a LUN from that port.
-///
-/// # Errors
-/// Fails if the slot cannot be taken or the CHAP secret cannot be read. The message names the target or the
-/// file.
-pub fn login_config(
+pub(crate) fn login_config(
     context: &StorageContext,
     slot: u16,
     spec: &LunSettings,
-) -> Result<(Slot, Config), String> {
+) -> Result<(Slot, Config), LoginError> {
     let url = &spec.url;
-    let at = |error: &dyn std::fmt::Display| format!("{}: {error}", url.target);
-    let slot = context.state.take_slot(Some(slot)).map_err(|error| at(&error))?;
+    let slot =
+        context.state.take_slot(Some(slot)).map_err(|error| LoginError::Port(url.target.clone(), error))?;
     let mut identity = slot.identity().clone();
-    if let Some(name) = &context.initiator {
+    if let Some(name) = context.initiator() {
         identity.name = name.clone();
     }
-    let mut engine = Config::new(identity).map_err(|error| at(&error))?;
+    let mut engine = Config::new(identity).map_err(|error| LoginError::Offer(url.target.clone(), error))?;
     if let (Some(user), Some(file)) = (&url.user, &spec.secret_file) {
-        let secret = secret::chap(file)?;
+        let secret = read_chap(file)?;
         engine.authentication = chap(ChapCredentials { name: user.clone(), secret }, None);
     }
     engine.timing = Timing { silence: Duration::from_secs(1), ping: Duration::from_secs(2), ..engine.timing };
@@ -49,7 +64,7 @@ pub(super) async fn open(
     (spec, portals): (&LunSettings, Vec<TargetAddress>),
     (shared, identity): (bool, Option<String>),
     alias: &str,
-) -> Result<Claimed, String> {
+) -> Result<Claimed, LoginError> {
     let url = &spec.url;
     let (slot, mut engine) = login_config(context, slot, spec)?;
     engine.set_alias(alias);
@@ -59,8 +74,7 @@ pub(super) async fn open(
     let limits = Limits { request: forever, path: forever, ..Limits::default() };
     let lun = LunConfig { slot: Some(slot), portals, limits, identity, ..config };
     let mode = if shared {
-        let incarnation = getrandom::u32().map_err(|error| format!("cannot get random bytes: {error}"))?;
-        Mode::Shared { incarnation }
+        Mode::Shared { incarnation: getrandom::u32()? }
     } else {
         Mode::Exclusive { fence_reads: true }
     };
@@ -70,11 +84,9 @@ pub(super) async fn open(
         ClaimedConfig { watch, peers, ..ClaimedConfig::new(lun, context.cluster.tag, context.node, mode) };
     let mut options = ClaimOptions::default();
     options.replay_buffer = context.cluster.replay_buffer;
-    Claimed::open_with(config, options).await.map_err(|error| {
-        let replaced = matches!(&error, ClaimError::Open(OpenError::Identity { .. }));
-        let help =
-            if replaced { "; if the disk was replaced on purpose, restart the node daemons" } else { "" };
-        format!("{}: {error}{help}", url.target)
+    Claimed::open_with(config, options).await.map_err(|error| match error {
+        ClaimError::Open(OpenError::Identity { .. }) => LoginError::Replaced(url.target.clone(), error),
+        error => LoginError::Open(url.target.clone(), error),
     })
 }
 

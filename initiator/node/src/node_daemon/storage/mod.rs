@@ -39,9 +39,8 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use handle::Storage;
-pub use handle::{StorageContext, StorageEvent};
-pub use login::login_config;
+pub(crate) use handle::{Command, Storage, StorageContext, StorageEvent};
+pub(crate) use login::{LoginError, login_config};
 
 use super::relay::IncomingRequest;
 use super::settings::{LunSettings, Portals};
@@ -54,7 +53,6 @@ use crate::cluster::redirect::driver::Redirected;
 use crate::cluster::redirect::{Action, Continued, Refusal, Route};
 use crate::limits::{OPEN_PAUSE, PARK_LIMIT};
 use crate::tasks;
-use handle::Command;
 use login::{listen, open};
 
 /// The state of one LUN.
@@ -167,7 +165,7 @@ impl Drop for Unit {
 
 /// An event of one LUN.
 enum UnitEvent {
-    Opened(Result<Claimed, String>),
+    Opened(Result<Claimed, LoginError>),
     Checked(Option<String>),
     Claim(Event),
     Device(DeviceEvent),
@@ -307,7 +305,7 @@ impl Task {
                 self.report(StorageEvent::Disk(disk));
             }
             UnitEvent::Opened(Err(reason)) => {
-                unit.trouble = reason;
+                unit.trouble = reason.to_string();
                 self.open(number, OPEN_PAUSE);
             }
             UnitEvent::Checked(obstacle) if obstacle == unit.obstacle => {}

@@ -34,11 +34,8 @@ impl Task {
         let (content_id, history) = (unit.content_id, unit.history.clone());
         match action {
             Action::Ask { helper, over } => {
-                let cluster = &self.context.cluster;
-                let addresses =
-                    cluster.nodes.get(&helper).map(|node| node.addresses.clone()).unwrap_or_default();
-                let group =
-                    cluster.groups.get(self.group).map(|group| group.name.clone()).unwrap_or_default();
+                let addresses = self.context.cluster.addresses(helper).to_vec();
+                let group = self.name.clone();
                 let plea =
                     ProxyRequest { node: self.context.node.number(), group, lun: number, over: over.0 };
                 let secret = self.context.secret.clone();
@@ -87,12 +84,7 @@ impl Task {
         // Ignore the response if the group has been stopped or restarted since the request.
         let Some(device) = unit.device.clone().filter(|device| device.claim() == over) else { return };
         let way = answer.as_ref().ok().map(|(_, way)| Arc::clone(way));
-        let reason = match &answer {
-            Err(Refusal::Taken(reason) | Refusal::Unreachable(reason) | Refusal::Unheard(reason)) => {
-                reason.clone()
-            }
-            Ok(_) => "another node has held the LUN since".to_owned(),
-        };
+        let reason = refusal_reason(&answer);
         device.asked(answer);
         match device.route() {
             Route::Through(helper) => {
@@ -124,12 +116,7 @@ impl Task {
         let claimed = unit.claimed.clone().ok_or_else(|| Refusal::Unreachable("no session".into()));
         let key =
             |epoch| ClaimKey::of(over).map(|last| ClaimKey { node, kind: KeyKind::Exclusive, epoch, ..last });
-        let reason = match &result {
-            Err(Refusal::Taken(reason) | Refusal::Unreachable(reason) | Refusal::Unheard(reason)) => {
-                reason.clone()
-            }
-            Ok(_) => "another node has held the LUN since".to_owned(),
-        };
+        let reason = refusal_reason(&result);
         device.claimed(result.and_then(|epoch| {
             let key = key(epoch).ok_or_else(|| Refusal::Unreachable("no key".into()))?.key();
             let way: Arc<dyn BlockDevice> = Arc::new(claimed?);
@@ -211,6 +198,17 @@ impl Task {
         });
         unit.looks = 0;
         unit.set_monitor(Some(task.abort_handle()));
+    }
+}
+
+/// Why the route does not change after `answer`. A granted claim is unusable only if it does not follow the
+/// previous one.
+fn refusal_reason<T>(answer: &Result<T, Refusal>) -> String {
+    match answer {
+        Err(Refusal::Taken(reason) | Refusal::Unreachable(reason) | Refusal::Unheard(reason)) => {
+            reason.clone()
+        }
+        Ok(_) => "another node has held the LUN since".to_owned(),
     }
 }
 

@@ -16,32 +16,60 @@ use super::{StorageEvent, Task, Unit, UnitEvent};
 use crate::block::{BlockDevice, Cause, Io};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::{ClaimError, Claimed};
-use crate::cluster::lock::driver::{Locks, LocksConfig};
+use crate::cluster::lock::driver::{AcquireError, Locks, LocksConfig};
 use crate::cluster::redirect::Route;
 use crate::cluster::redirect::driver::Redirected;
 use crate::limits::PARK_LIMIT;
-use crate::nbd::{Export, Server, Socket};
+use crate::nbd::{Export, ExportError, Server, Socket, SocketError};
+use crate::node_daemon::error::FileError;
 use crate::tasks;
+
+/// Why a claimed LUN cannot be exported.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ServeError {
+    #[error("there is no session")]
+    NoSession,
+    #[error(transparent)]
+    Directory(#[from] FileError),
+    #[error(transparent)]
+    Socket(#[from] SocketError),
+    #[error(transparent)]
+    Locks(#[from] AcquireError),
+    #[error(transparent)]
+    Export(#[from] ExportError),
+}
+
+/// Why a LUN was not parked. Its session must then be replaced.
+#[derive(Debug, thiserror::Error)]
+enum ParkError {
+    #[error("it cannot be parked without a session")]
+    NoSession,
+    #[error("the claim was already lost")]
+    Lost,
+    #[error(transparent)]
+    Claim(ClaimError),
+    #[error("the target did not answer within {} s", PARK_LIMIT.as_secs())]
+    Timeout,
+}
 
 impl Task {
     /// Exports each LUN on its own socket. Returns the environment variables for the resources.
-    pub(super) fn serve(&mut self) -> Result<Vec<(String, String)>, String> {
+    pub(super) fn serve(&mut self) -> Result<Vec<(String, String)>, ServeError> {
         let mut environment = Vec::new();
         (self.dying, self.end) = (false, CancellationToken::new());
         if !self.context.sockets.exists() {
             // Recreate the socket directory, which was removed after the daemon started.
             let made = DirBuilder::new().mode(0o700).create(&self.context.sockets);
-            made.map_err(|error| format!("{}: {error}", self.context.sockets.display()))?;
+            made.map_err(FileError::at(&self.context.sockets))?;
         }
         for (number, unit) in self.units.iter_mut().enumerate() {
-            let Some(claimed) = unit.claimed.clone() else { return Err("there is no session".into()) };
+            let claimed = unit.claimed.clone().ok_or(ServeError::NoSession)?;
             let path = self.context.sockets.join(format!("{}-{number}.sock", self.group));
-            let socket = Socket::bind(&path).map_err(|error| error.to_string())?;
+            let socket = Socket::bind(&path)?;
             let (geometry, key) = (claimed.geometry(), claimed.status().borrow().key);
             unit.content_id = claimed.content_id();
             if self.shared {
-                let locks = Locks::start(Arc::new(claimed.clone()), LocksConfig::default());
-                unit.locks = Some(locks.map_err(|error| error.to_string())?);
+                unit.locks = Some(Locks::start(Arc::new(claimed.clone()), LocksConfig::default())?);
             }
             let mut device: Arc<dyn BlockDevice> = Arc::new(claimed);
             if let (true, Some(key)) = (self.redirects, key) {
@@ -64,7 +92,7 @@ impl Task {
                 read_only: geometry.read_only,
                 device,
             };
-            let server = Server::new(socket, export).map_err(|error| error.to_string())?;
+            let server = Server::new(socket, export)?;
             let (lost, end, unit_events) = (server.writes_lost(), server.end(), self.unit_events.clone());
             tasks::spawn(async move {
                 if end.run_until_cancelled(lost.cancelled()).await.is_some() {
@@ -111,28 +139,28 @@ impl Task {
         let leaving: Vec<_> = units.map(|(number, unit)| (number, tasks::spawn(unit.leave()))).collect();
         let mut troubles = Vec::new();
         for (number, left) in leaving {
-            match left.await {
-                Ok(Ok(lost)) => troubles.extend(lost),
-                Ok(Err(trouble)) => {
-                    troubles.push(trouble);
-                    self.open(number, Duration::ZERO);
-                }
-                // The runtime is shutting down.
-                Err(_) => {}
+            // The task fails only while the runtime shuts down.
+            let Ok((lost, parked)) = left.await else { continue };
+            if parked.is_err() {
+                self.open(number, Duration::ZERO);
             }
+            let target = &self.units[number].spec.url.target;
+            let texts = lost.into_iter().chain(parked.err().map(|error| error.to_string()));
+            troubles.extend(texts.map(|text| format!("{target}: {text}")));
         }
         troubles
     }
 }
 
 impl Unit {
-    /// Stops exporting the LUN and releases (parks) its claim. Returns the result of [`park`].
-    fn leave(&mut self) -> impl Future<Output = Result<Option<String>, String>> + Send + 'static {
+    /// Stops exporting the LUN and releases (parks) its claim. Returns which writes were lost, if any, and the result
+    /// of [`park`].
+    fn leave(&mut self) -> impl Future<Output = (Option<String>, Result<(), ParkError>)> + Send + 'static {
         self.set_monitor(None);
         let (device, server, locks, loan) =
             (self.device.take(), self.server.take(), self.locks.take(), self.loan.take());
-        let (claimed, suspended, target) =
-            (self.claimed.clone(), self.suspended, self.spec.url.target.to_string());
+        let claimed = self.claimed.clone();
+        let suspended = self.suspended;
         async move {
             if let Some(device) = device.as_ref().filter(|device| device.route() != Route::Direct) {
                 // Fail redirected requests before stopping the NBD server. They may be waiting for a path to
@@ -156,23 +184,19 @@ impl Unit {
                 loan.end.cancel();
                 drop(timeout(PARK_LIMIT, loan.server).await);
             }
-            let Some(claimed) = claimed else { return Ok(None) };
-            let about = |trouble| format!("{target}: {trouble}");
-            park(&claimed, suspended, failed_write).await.map(|lost| lost.map(about)).map_err(about)
+            let Some(claimed) = claimed else { return (None, Ok(())) };
+            let parked = park(&claimed, suspended, &mut failed_write).await;
+            (failed_write, parked)
         }
     }
 }
 
-/// Flushes a claimed LUN and parks it, so that another node can claim it. Returns `Ok(Some(message))` if
-/// writes are known to be `lost`, or the flush revealed that. After an error the LUN must be reopened.
-async fn park(
-    claimed: &Claimed,
-    suspended: bool,
-    mut lost: Option<String>,
-) -> Result<Option<String>, String> {
+/// Flushes a claimed LUN and parks it, so that another node can claim it. Sets `lost` if the flush reveals
+/// lost writes.
+async fn park(claimed: &Claimed, suspended: bool, lost: &mut Option<String>) -> Result<(), ParkError> {
     let phase = claimed.status().borrow().phase;
     if claimed.lun().session().is_none() && !matches!(phase, Phase::Idle | Phase::Lost) {
-        return Err("it cannot be parked without a session".into());
+        return Err(ParkError::NoSession);
     }
     let leaving = async {
         // Flush to detect writes that were lost in a target restart. The group's programs are dead, so
@@ -180,19 +204,16 @@ async fn park(
         if let Err(error) = claimed.submit(Io::Flush).await
             && (matches!(error.cause, Cause::CacheLost) || error.cause.is_storage_failure())
         {
-            lost = Some(error.to_string());
+            *lost = Some(error.to_string());
         }
         claimed.park().await
     };
-    let trouble = match timeout(PARK_LIMIT, leaving).await {
-        Ok(Ok(())) => return Ok(lost),
+    match timeout(PARK_LIMIT, leaving).await.map_err(|_| ParkError::Timeout)? {
         // There was no claim to park.
-        Ok(Err(ClaimError::Phase(_) | ClaimError::Lost(_))) if !suspended => return Ok(lost),
-        Ok(Err(ClaimError::Phase(Phase::Lost))) => "the claim was already lost".to_owned(),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("the target did not answer within {} s", PARK_LIMIT.as_secs()),
-    };
-    Err(lost.into_iter().chain([trouble]).collect::<Vec<_>>().join("; "))
+        Err(ClaimError::Phase(_) | ClaimError::Lost(_)) if !suspended => Ok(()),
+        Err(ClaimError::Phase(Phase::Lost)) => Err(ParkError::Lost),
+        parked => parked.map_err(ParkError::Claim),
+    }
 }
 
 /// The variables `NBD_SOCKET_name` and `NBD_URI_name`, plus `NBD_SOCKET` and `NBD_URI` for the first LUN.

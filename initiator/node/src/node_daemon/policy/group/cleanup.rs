@@ -5,7 +5,7 @@
 //! publishes the block in two ways:
 //!
 //! * as a [`Block`] in the [`DesiredState`], which every node stores, so that it outlasts any daemon;
-//! * by reporting [`Phase::Stopping`](crate::node_daemon::policy::Phase), which nodes of earlier releases wait for.
+//! * by reporting [`Phase::Stopping`](crate::node_daemon::policy::Phase), so that it still counts as the holder.
 //!
 //! The stop records on the node where the stop failed are authoritative, and that node updates its `Block`
 //! entry after each clean-up. The records can be lost with the state directory, so the entry also identifies
@@ -19,6 +19,7 @@ use super::{Group, Stage};
 use crate::cluster::keys::NodeId;
 use crate::limits::AGENT_TIMEOUT_MIN;
 use crate::node_daemon::agent::{Agent, Operation};
+use crate::node_daemon::outcome::ResourceError;
 use crate::node_daemon::policy::{Block, DesiredState, EventKind, Moment, ResourceState};
 use crate::node_daemon::settings::{ResourceSettings, Start, StopFailure};
 
@@ -26,9 +27,9 @@ use crate::node_daemon::settings::{ResourceSettings, Start, StopFailure};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cleaned {
     /// The resource's name, which may no longer be configured. `None` means all resources.
-    pub(crate) resource: Option<String>,
-    pub(crate) result: Result<(), String>,
-    pub(crate) consequence: Consequence,
+    pub resource: Option<String>,
+    pub result: Result<(), ResourceError>,
+    pub consequence: Consequence,
 }
 
 /// The effect of a failed stop. Each variant includes the effects of the earlier ones.
@@ -49,7 +50,7 @@ impl Cleaned {
     pub(crate) fn event(&self) -> (EventKind, String) {
         match &self.result {
             Ok(()) => (EventKind::Leaving, "stopped by the watchdog".to_owned()),
-            Err(reason) => (EventKind::Failed, reason.clone()),
+            Err(reason) => (EventKind::Failed, reason.to_string()),
         }
     }
 }
@@ -123,7 +124,7 @@ impl Leftovers {
 /// Whether a failure to stop this resource can prevent other nodes from starting its group. Always false for
 /// a `run` resource, because its process is killed and the node releases the group only once the process has
 /// exited.
-pub fn can_block(resource: &ResourceSettings) -> bool {
+pub(crate) fn can_block(resource: &ResourceSettings) -> bool {
     resource.on_stop_failure == StopFailure::Block && matches!(resource.start, Start::Command(_))
 }
 
@@ -303,7 +304,6 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
     use std::sync::Arc;
 
     use super::*;
@@ -317,7 +317,7 @@ mod tests {
             name = "g"
             lun = [{ url = "iscsi://10.0.0.9/iqn.2026-11.org.example:lab/0" }]
             resource = [{ name = "r", run = "x", stop_timeout = "10s" }]"#;
-        let cluster = settings::parse("x", text, Path::new("")).unwrap();
+        let cluster = settings::parse("x", text).unwrap();
         Group::new(&cluster, Arc::new(cluster.groups[0].clone()), cluster.node("a").unwrap())
     }
 
@@ -326,7 +326,11 @@ mod tests {
     #[test]
     fn new_stop_failure_waits_for_the_normal_retry_delay() {
         let (mut group, now) = (group(), Moment::ZERO);
-        let failure = [Cleaned { resource: None, result: Err("busy".into()), consequence: Consequence::Ban }];
+        let failure = [Cleaned {
+            resource: None,
+            result: Err(ResourceError::Unkillable),
+            consequence: Consequence::Ban,
+        }];
         group.cleaned(now, &failure);
         group.leftovers.pardon();
         // Simulate the success of a retry that was already in progress, followed by a new stop failure.

@@ -34,60 +34,20 @@ use std::time::Duration;
 use lunkeep_common::scsi::persistent::Key;
 
 use self::cleanup::Leftovers;
-pub use self::cleanup::{Cleaned, CleanupRequest, Consequence, can_block};
+pub(crate) use self::cleanup::can_block;
+pub use self::cleanup::{Cleaned, CleanupRequest, Consequence};
 use self::reload::Pending;
 use super::Moment;
+use super::action::Action;
 use super::desired_state::Place;
 use super::detour::RedirectState;
 use super::failures::Failures;
 use super::names::Names;
 use super::notice::{EventKind, GroupEvent};
 use super::report::{Eligibility, Held, PAUSED, Phase, Share};
-use super::resources::{ResourceState, Resources, Step};
+use super::resources::{ResourceState, Resources};
 use crate::cluster::keys::NodeId;
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings, Isolated, LunSettings};
-
-/// An action for the caller to execute.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Claim the LUNs, preempting the reservation key `over` if it holds their reservations. Report the
-    /// result to `Group::claimed` or `Group::refused`.
-    Claim {
-        /// The reservation key to preempt, which belongs to a node that no longer uses the LUNs.
-        over: Option<Key>,
-    },
-    /// Start a resource, and report the result to `Group::started`.
-    Start {
-        /// The resource's index in the group.
-        resource: usize,
-    },
-    /// Stop a resource, even if it is still starting, and report the result to `Group::stopped`.
-    Stop {
-        /// The resource's index in the group.
-        resource: usize,
-    },
-    /// Kill every process of the group and stop its resources, then call `Group::killed`. The caller need not
-    /// report the results of earlier actions.
-    Kill {
-        /// Whether to keep the claim and restart the resources afterwards.
-        again: bool,
-    },
-    /// Park the LUNs that are still claimed, then call `Group::released`.
-    Release,
-    /// Redirect I/O through a node that reaches the LUNs, then call `Group::redirected` or
-    /// `Group::not_redirected`.
-    Redirect {
-        /// The node that is to forward the I/O.
-        helper: NodeId,
-    },
-    /// Stop forwarding I/O for another node, then call `Group::lent`.
-    Recall,
-    /// Fence a node from the shared LUNs, and free its locks.
-    Fence {
-        /// The node to fence.
-        node: NodeId,
-    },
-}
 
 /// Why the LUNs were not claimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -244,8 +204,7 @@ impl Group {
         }
     }
 
-    /// The group's settings.
-    pub(crate) const fn spec(&self) -> &Arc<GroupSettings> {
+    pub const fn spec(&self) -> &Arc<GroupSettings> {
         &self.spec
     }
 
@@ -360,14 +319,11 @@ impl Group {
         };
         let spec = Arc::clone(&self.spec);
         let sure = self.confirmed >= self.claim_uncertain_at;
-        while let Some(step) = self.resources.next(&spec.resources, up, sure, now) {
-            if let Step::Start(resource) = step {
+        while let Some(action) = self.resources.next(&spec.resources, up, sure, now) {
+            if let Action::Start { resource } = action {
                 self.emit(EventKind::Starting, Some(resource), "");
             }
-            self.actions.push_back(match step {
-                Step::Start(resource) => Action::Start { resource },
-                Step::Stop(resource) => Action::Stop { resource },
-            });
+            self.actions.push_back(action);
         }
         if up && self.resources.all(ResourceState::Running) {
             if self.online.is_none() {

@@ -2,43 +2,26 @@
 
 use super::cleanup::can_block;
 use super::{Action, Group, Stage};
+use crate::node_daemon::outcome::ResourceError;
 use crate::node_daemon::policy::{EventKind, Moment, ResourceState, Verdict};
 
 impl Group {
-    /// Handles the result of starting a resource.
-    pub fn started(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
-        if self.resources.state(resource) != ResourceState::Starting {
-            return;
+    pub fn started(&mut self, now: Moment, resource: usize) {
+        if self.resources.state(resource) == ResourceState::Starting {
+            self.resources.set(resource, ResourceState::Running);
+            self.emit(EventKind::Started, Some(resource), "");
+            self.advance(now);
         }
-        match result {
-            Ok(()) => {
-                self.resources.set(resource, ResourceState::Running);
-                self.emit(EventKind::Started, Some(resource), "");
-                self.advance(now);
-            }
-            Err(reason) => self.broke(now, resource, &reason),
-        }
-    }
-
-    /// Handles a resource failure that a restart on this node may fix.
-    pub fn broke(&mut self, now: Moment, resource: usize, reason: &str) {
-        self.failed(now, resource, reason, false);
     }
 
     /// Handles a resource that failed while starting or running. After a `permanent` failure it is not
     /// restarted on this node.
-    pub(in crate::node_daemon) fn failed(
-        &mut self,
-        now: Moment,
-        resource: usize,
-        reason: &str,
-        permanent: bool,
-    ) {
+    pub fn failed(&mut self, now: Moment, resource: usize, reason: &ResourceError, permanent: bool) {
         if !matches!(self.resources.state(resource), ResourceState::Starting | ResourceState::Running) {
             return;
         }
         self.resources.set(resource, ResourceState::Broken);
-        self.emit(EventKind::Failed, Some(resource), reason);
+        self.emit(EventKind::Failed, Some(resource), reason.to_string());
         if self.stage == Stage::Up {
             let verdict = if permanent {
                 Verdict::GiveUp(self.failures.ban(now, &self.spec))
@@ -66,7 +49,7 @@ impl Group {
     }
 
     /// Handles the result of a stop. If it failed, the whole group is killed.
-    pub fn stopped(&mut self, now: Moment, resource: usize, result: Result<(), String>) {
+    pub fn stopped(&mut self, now: Moment, resource: usize, result: Result<(), ResourceError>) {
         if self.resources.state(resource) != ResourceState::Stopping {
             return;
         }
@@ -76,7 +59,7 @@ impl Group {
                 self.advance(now);
             }
             Err(reason) => {
-                self.emit(EventKind::Failed, Some(resource), reason);
+                self.emit(EventKind::Failed, Some(resource), reason.to_string());
                 self.leftovers.retrying |= self.spec.resources.get(resource).is_some_and(can_block);
                 self.kill("a resource could not be stopped", self.stage == Stage::Up);
             }
@@ -85,32 +68,25 @@ impl Group {
 
     /// Records that all processes of the group are dead, whether or not a kill was requested.
     pub fn killed(&mut self, now: Moment) {
-        let count = self.spec.resources.len();
         (self.leftovers.cleaning, self.leftovers.retrying) = (false, false);
         // Pending starts and stops were planned for the resources that were running.
         self.actions.retain(|action| !matches!(action, Action::Start { .. } | Action::Stop { .. }));
         match self.stage {
-            Stage::Killing { again: true } => {
-                (0..count).for_each(|place| self.resources.set(place, ResourceState::Stopped));
-                self.stage = Stage::Up;
-            }
-            Stage::Killing { again: false } | Stage::Down => {
-                (0..count).for_each(|place| self.resources.set(place, ResourceState::Stopped));
-                self.stage = Stage::Down;
-            }
+            Stage::Killing { again: true } => self.stage = Stage::Up,
+            Stage::Killing { again: false } | Stage::Down => self.stage = Stage::Down,
             Stage::Up => {
-                (0..count).for_each(|place| self.resources.set(place, ResourceState::Stopped));
                 self.emit(EventKind::Killed, None, "by its watchdog");
                 self.count_kill(now);
             }
-            Stage::Away | Stage::Claiming | Stage::Releasing => {}
+            Stage::Away | Stage::Claiming | Stage::Releasing => return,
         }
+        (0..self.spec.resources.len()).for_each(|place| self.resources.set(place, ResourceState::Stopped));
         self.advance(now);
     }
 
     /// Handles a guard process that did not exit when its lease expired. Its programs may still be running,
     /// so no resource starts until they are killed.
-    pub fn unguarded(&mut self, now: Moment) {
+    pub(crate) fn unguarded(&mut self, now: Moment) {
         self.abandoned(now, "its watchdog's lease expired");
     }
 

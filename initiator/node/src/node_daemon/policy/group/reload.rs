@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::{Group, Stage};
 use crate::cluster::keys::NodeId;
-use crate::node_daemon::policy::{Phase, Place, Report, Situation, Standing};
+use crate::node_daemon::policy::{Report, Situation};
 use crate::node_daemon::settings::GroupSettings;
 
 pub(super) const RETIRING: &str = "a reload has changed or removed it";
@@ -81,9 +81,7 @@ impl Group {
         if let Some(share) = report.groups.get(name).filter(|_| node != self.me) {
             let differs = share.luns.iter().zip(&self.luns).any(|(theirs, ours)| theirs != ours);
             // An absent node may have started the group since its last report, and no claim here fences it.
-            let stays_away = share.phase == Phase::Away
-                && (report.standing == Standing::Leaving || report.wishes.place(name) == Place::Nowhere);
-            if differs && (is_member || !stays_away) {
+            if differs && (is_member || !report.stays_away(name)) {
                 return Some(format!("has other LUNs for {name}"));
             }
         }

@@ -6,7 +6,11 @@ const NOW: Moment = Duration::from_secs(5);
 const RESOURCE: &str = r#"resource = [{ name = "r", start = "x", stop = "y" }]"#;
 
 fn failure() -> [Cleaned; 1] {
-    [Cleaned { resource: Some("r".into()), result: Err("busy".into()), consequence: Consequence::Reset }]
+    [Cleaned {
+        resource: Some("r".into()),
+        result: Err(ResourceError::Unkillable),
+        consequence: Consequence::Reset,
+    }]
 }
 
 /// Replans the group as the daemon does. Returns node `a`'s `Block` entry, which shows whether a failed stop
@@ -21,10 +25,10 @@ fn step(group: &mut Group, wishes: &mut DesiredState) -> Block {
 fn stopping(resource: &str) -> (Group, DesiredState) {
     let (mut group, mut wishes) = (planned(&cluster(resource), NOW), DesiredState::default());
     group.claimed(NOW, 1, true);
-    group.started(NOW, 0, Ok(()));
+    group.started(NOW, 0);
     wishes.set_place("g", Place::On(2), node(2));
     assert_eq!(step(&mut group, &mut wishes), Block::Cleared);
-    group.stopped(NOW, 0, Err("busy".into()));
+    group.stopped(NOW, 0, Err(ResourceError::Unkillable));
     (group, wishes)
 }
 
@@ -88,10 +92,9 @@ fn blocked_group_state_round_trips_through_json() {
     assert_eq!(serde_json::to_string(&wishes).unwrap(), stored);
 }
 
-/// Older releases ignore `Block` entries. The failed node also reports `Phase::Stopping`, and that alone must
-/// prevent a takeover.
+/// The failed node also reports `Phase::Stopping`, and that alone must prevent a takeover.
 #[test]
-fn failed_stop_also_prevents_failover_to_older_releases() {
+fn failed_stop_prevents_failover_even_without_a_block_entry() {
     assert!(!b_claims(&with_report(&failed(RESOURCE).0, DesiredState::default())));
 }
 

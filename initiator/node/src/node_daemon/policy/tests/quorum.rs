@@ -19,7 +19,7 @@ fn claimed(nodes: &str) -> Group {
     assert_eq!(step(&mut group, 0, &situation(nodes)), [Action::Claim { over: None }]);
     group.claimed(ms(0), 7, true);
     assert_eq!(actions(&mut group), [Action::Start { resource: 0 }]);
-    group.started(ms(0), 0, Ok(()));
+    group.started(ms(0), 0);
     group
 }
 
@@ -35,7 +35,7 @@ fn online() -> Group {
         [START_ADDRESS],
         "the start was delayed although no node is absent"
     );
-    group.started(ms(0), 1, Ok(()));
+    group.started(ms(0), 1);
     group
 }
 

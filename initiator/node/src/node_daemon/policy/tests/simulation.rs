@@ -186,7 +186,7 @@ impl World {
                 Action::Start { .. } => {
                     self.starts += u32::from(name == "kept");
                     running.insert(name);
-                    group.started(now, index.unwrap(), Ok(()));
+                    group.started(now, index.unwrap());
                 }
                 Action::Stop { .. } => {
                     running.remove(&name);
@@ -216,8 +216,8 @@ fn simulate(seed: u32, reports_luns: bool) -> Result<(), String> {
     let (from, to, keeps_running) = EDITS[seed as usize % EDITS.len()];
     let stops_when_isolated = world.below(2) == 0;
     let text = if stops_when_isolated { TEXT.replace(r#"= "run""#, r#"= "stop""#) } else { TEXT.to_owned() };
-    let [before, after] = [text.clone(), text.replace(from, to)]
-        .map(|text| settings::parse("x", &text, Path::new("")).unwrap());
+    let [before, after] =
+        [text.clone(), text.replace(from, to)].map(|text| settings::parse("x", &text).unwrap());
     let ids = [1, 2, 3].map(node);
     let reloads = ids.map(|_| 50 + world.below(100));
     if world.below(4) > 0 {

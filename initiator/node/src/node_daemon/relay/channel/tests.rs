@@ -44,14 +44,6 @@ async fn tapped(flips: [Option<usize>; 2]) -> (TcpStream, TcpStream, Arc<Mutex<V
     (owner, helper, wire)
 }
 
-/// The handshake of releases 0.1.0 and 0.1.1.
-async fn secure_as_released(mut stream: TcpStream, side: Side) -> io::Result<DuplexStream> {
-    let ours = [7; 16];
-    let theirs = greet(&mut stream, &ours).await?;
-    let (owner, helper) = if side == Side::Owner { (ours, theirs) } else { (theirs, ours) };
-    Ok(spawn(stream, Cipher::Legacy(Box::new(legacy::Keys::new(&secret(), side, &owner, &helper)))))
-}
-
 /// Sends `data` and returns what the other side sent.
 async fn exchange(stream: impl Future<Output = io::Result<DuplexStream>>, data: &[u8]) -> Vec<u8> {
     let Ok(stream) = stream.await else { return Vec::new() };
@@ -66,24 +58,25 @@ fn contains_text(wire: &Mutex<Vec<u8>>) -> bool {
 }
 
 #[tokio::test]
-async fn traffic_is_encrypted_unless_a_peer_runs_an_old_release() {
-    let (secret, data) = (secret(), TEXT.repeat(2 * RELAY_FRAME_LEN / TEXT.len()));
-    for old in [None, Some(Side::Owner), Some(Side::Helper)] {
-        let (owner, helper, wire) = tapped([None, None]).await;
-        let start = async |stream, side| match old == Some(side) {
-            true => secure_as_released(stream, side).await,
-            false => secure(stream, &secret, side).await,
-        };
-        let received = tokio::join!(
-            exchange(start(owner, Side::Owner), &data),
-            exchange(start(helper, Side::Helper), &data)
-        );
-        if old == Some(Side::Helper) {
-            assert_eq!(received, (Vec::new(), Vec::new()));
-            continue;
-        }
-        assert!(received.0 == data && received.1 == data, "{old:?}");
-        assert_eq!(contains_text(&wire), old.is_some(), "{old:?}");
+async fn traffic_is_encrypted() {
+    let secret = secret();
+    let data = TEXT.repeat(2 * RELAY_FRAME_LEN / TEXT.len());
+    let (owner, helper, wire) = tapped([None, None]).await;
+    let received = tokio::join!(
+        exchange(secure(owner, &secret, Side::Owner), &data),
+        exchange(secure(helper, &secret, Side::Helper), &data)
+    );
+    assert!(received.0 == data && received.1 == data);
+    assert!(!contains_text(&wire));
+}
+
+#[tokio::test]
+async fn peer_without_encryption_is_refused() {
+    for side in [Side::Owner, Side::Helper] {
+        let (ours, mut theirs) = connected().await;
+        theirs.write_all(&[MAGIC.as_slice(), &[7; 16]].concat()).await.unwrap();
+        let error = secure(ours, &secret(), side).await.unwrap_err();
+        assert_eq!(error.to_string(), "incompatible relay protocol");
     }
 }
 
@@ -123,18 +116,11 @@ async fn wrong_secret_fails_the_handshake() {
     }
 }
 
-/// The expected values were computed with Python's `hmac` module.
+/// The expected value was computed with Python's `hmac` module.
 #[test]
-fn derived_keys_and_legacy_frames_match_test_vectors() {
+fn derived_key_matches_test_vector() {
     assert_eq!(
         HEXLOWER.encode(&*secret().export_key(NOISE_KEY_LABEL)),
         "d2d6f474bae811ce79a1c41f141e3cbc97b8c06d280bc08c7e025dc0bad4005b"
     );
-    let keys = |side| legacy::Keys::new(&secret(), side, &[1; 16], &[2; 16]);
-    let mut frame = [0; 5 + legacy::OVERHEAD];
-    keys(Side::Owner).sign(3, b"hello", &mut frame).unwrap();
-    assert_eq!(HEXLOWER.encode(&frame), "000000000000000368656c6c6f3f8a79ea2c09021c3d75d61a6d4776f5");
-    assert_eq!(keys(Side::Helper).verify(3, &frame), Some(&b"hello"[..]));
-    assert_eq!(keys(Side::Helper).verify(4, &frame), None, "replayed");
-    assert_eq!(keys(Side::Owner).verify(3, &frame), None, "reflected");
 }

@@ -106,7 +106,7 @@ mod tests {
             url = "iscsi://10.0.0.9/iqn.2026-11.org.example:t/1"
             device = {second}"#
         );
-        parse("x", &text, Path::new("/etc/lunkeep"))
+        parse("/etc/lunkeep/x", &text)
     }
 
     #[test]

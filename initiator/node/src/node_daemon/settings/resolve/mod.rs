@@ -4,6 +4,7 @@ pub(super) mod devices;
 mod resources;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::ops::{Range, RangeInclusive};
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use lunkeep_common::config::{Problem, nearest, size};
 use lunkeep_common::name::IscsiName;
+use lunkeep_common::text::url::{self, Arguments};
 
 use super::model::{
     ClusterSettings, Failback, GroupSettings, Isolated, LunSettings, NodeSettings, PathLost, Portals,
@@ -19,7 +21,6 @@ use super::model::{
 use super::tables::{At, File, Group, Lun, Node, Size};
 use super::time;
 use crate::cluster::keys::NodeId;
-use crate::iscsi::engine::url;
 use crate::limits::{
     COORDINATORS_MAX, GROUPS_MAX, HEARTBEAT_MAX, HEARTBEAT_MIN, LUNS_OF_GROUP_MAX, MISSES_MAX, NETWORKS_MAX,
     NODES_MAX, REPLAY_BUFFER, SELF_FENCE_MIN, SLOTS_MAX,
@@ -28,14 +29,12 @@ use crate::limits::{
 const HOUR: Duration = Duration::from_secs(3600);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns the settings, or every problem found. Relative paths are resolved against `directory`.
-pub fn resolve(file: &File, directory: &Path) -> Result<ClusterSettings, Vec<Problem>> {
+/// Returns the settings of the file at `path`, or every problem found.
+pub(super) fn resolve(file: &File, path: &Path) -> Result<ClusterSettings, Vec<Problem>> {
+    let directory = path.parent().unwrap_or(Path::new(""));
     let mut resolver = Resolver { directory, device_links: BTreeSet::new(), problems: Vec::new() };
-    let spec = resolver.file(file);
-    match spec {
-        Some(spec) if resolver.problems.is_empty() => Ok(spec),
-        _ => Err(resolver.problems),
-    }
+    let cluster = resolver.file(file, path);
+    if resolver.problems.is_empty() { Ok(cluster) } else { Err(resolver.problems) }
 }
 
 struct Resolver<'a> {
@@ -50,12 +49,12 @@ impl Resolver<'_> {
     }
 
     /// Converts `result` to an `Option`, recording any error as a configuration problem at position `at`.
-    fn keep<T>(&mut self, at: Range<usize>, result: Result<T, String>) -> Option<T> {
-        result.map_err(|error| self.problem(at, error, "")).ok()
+    fn keep<T>(&mut self, at: Range<usize>, result: Result<T, impl Display>) -> Option<T> {
+        result.map_err(|error| self.problem(at, error.to_string(), "")).ok()
     }
 
-    fn file(&mut self, file: &File) -> Option<ClusterSettings> {
-        let name = self.name(&file.cluster);
+    fn file(&mut self, file: &File, path: &Path) -> ClusterSettings {
+        let name = self.name(&file.cluster).unwrap_or_default();
         let tag = match &file.tag {
             None => tag_of(file.cluster.get_ref()),
             Some(tag) => NonZeroU16::new(*tag.get_ref()).unwrap_or_else(|| {
@@ -118,37 +117,38 @@ impl Resolver<'_> {
             let help = "a majority of them decides, so an even number adds no fault tolerance";
             self.problem(last.url.span(), "the number of coordinators must be one, three or five", help);
         }
-        let secret_file = file.secret_file.as_ref().map(|file| self.directory.join(file.get_ref()));
-        let state = file.state.as_ref().map(|state| self.directory.join(state.get_ref()));
-        let watchdog = file.watchdog.as_ref().map(|device| self.directory.join(device.get_ref()));
-        let replay_buffer = file.replay_buffer.as_ref().map_or(REPLAY_BUFFER, |size| self.size(size));
-        let portals = self.portals(file, &groups);
-        Some(ClusterSettings {
-            file: None,
-            portals,
-            watchdog,
-            replay_buffer,
-            name: name?,
+        ClusterSettings {
+            file: path.to_owned(),
+            name,
             tag,
-            state,
+            state: self.path(file.state.as_ref()),
             heartbeat,
             misses,
             self_fence,
             join_wait,
-            secret_file,
+            secret_file: self.path(file.secret_file.as_ref()),
+            portals: self.portals(file, &groups),
+            watchdog: self.path(file.watchdog.as_ref()),
+            replay_buffer: file
+                .replay_buffer
+                .as_ref()
+                .and_then(|size| self.size(size))
+                .unwrap_or(REPLAY_BUFFER),
             nodes,
             coordinators,
             groups,
-        })
+        }
     }
 
-    fn size(&mut self, value: &At<Size>) -> u64 {
+    /// Relative paths start at the directory of the configuration file.
+    fn path(&self, text: Option<&At<String>>) -> Option<PathBuf> {
+        Some(self.directory.join(text?.get_ref()))
+    }
+
+    fn size(&mut self, value: &At<Size>) -> Option<u64> {
         match value.get_ref() {
-            Size::Bytes(bytes) => *bytes,
-            Size::Text(text) => size::parse(text).unwrap_or_else(|error| {
-                self.problem(value.span(), error, "");
-                0
-            }),
+            Size::Bytes(bytes) => Some(*bytes),
+            Size::Text(text) => self.keep(value.span(), size::parse(text)),
         }
     }
 
@@ -258,14 +258,11 @@ impl Resolver<'_> {
             }
             let mut addresses = Vec::new();
             for address in listed {
-                let parsed: Option<SocketAddr> = self.keep(
-                    address.span(),
-                    address
-                        .get_ref()
-                        .parse()
-                        .map_err(|_| format!("{:?} is not an IP address with a port", address.get_ref())),
-                );
-                let Some(parsed) = parsed else { continue };
+                let text = address.get_ref();
+                let Ok(parsed) = text.parse::<SocketAddr>() else {
+                    self.problem(address.span(), format!("{text:?} is not an IP address with a port"), "");
+                    continue;
+                };
                 if parsed.ip().is_unspecified() || parsed.port() == 0 {
                     let help = "use one of the node's own addresses and a fixed port";
                     self.problem(
@@ -284,9 +281,10 @@ impl Resolver<'_> {
                 addresses.push(parsed);
             }
             let votes = table.votes.as_ref().map_or(1, |votes| *votes.get_ref());
-            let initiator = table.initiator.as_ref().and_then(|name| {
-                self.keep(name.span(), IscsiName::foreign(name.get_ref()).map_err(|error| error.to_string()))
-            });
+            let initiator = table
+                .initiator
+                .as_ref()
+                .and_then(|name| self.keep(name.span(), IscsiName::foreign(name.get_ref())));
             let metrics = table.metrics.as_ref().and_then(|text| self.listen_address(text));
             let node = NodeSettings { name: name.unwrap_or_default(), addresses, votes, initiator, metrics };
             if id.and_then(|id| nodes.insert(id, node)).is_some() {
@@ -302,32 +300,41 @@ impl Resolver<'_> {
         nodes
     }
 
+    /// Resolves a key that names one of two actions.
+    fn action<T: Copy>(
+        &mut self,
+        key: &str,
+        text: Option<&At<String>>,
+        actions: [(&str, T); 2],
+    ) -> Option<T> {
+        let text = text?;
+        let found = actions.iter().find(|(name, _)| name == text.get_ref());
+        if found.is_none() {
+            let help = format!("write {:?} or {:?}", actions[0].0, actions[1].0);
+            self.problem(text.span(), format!("unknown `{key}` action"), help);
+        }
+        found.map(|(_, action)| *action)
+    }
+
     /// Resolves the `path_lost` key. Redirection needs a cluster secret, and is not possible for shared
     /// groups.
     fn path_lost(&mut self, text: Option<&At<String>>, secret: bool, shared: bool) -> PathLost {
-        match text.map(|text| (text, text.get_ref().as_str())) {
-            None if shared => PathLost::Move,
-            Some((text, "redirect")) if shared => {
+        let action =
+            self.action("path_lost", text, [("redirect", PathLost::Redirect), ("move", PathLost::Move)]);
+        match text.filter(|_| action == Some(PathLost::Redirect)) {
+            Some(text) if shared => {
                 let message = "a group that runs on several nodes at once cannot be redirected: fencing a node would \
                     not stop the I/O that it sends through others";
                 let help = "remove `path_lost`: a node without a path leaves the group to the others";
                 self.problem(text.span(), message, help);
-                PathLost::Move
             }
-            None if secret => PathLost::Redirect,
-            None | Some((_, "move")) => PathLost::Move,
-            Some((_, "redirect")) if secret => PathLost::Redirect,
-            Some((text, "redirect")) => {
+            Some(text) if !secret => {
                 let message = "redirection requires a cluster secret; without one, anyone who can reach the nodes could write to the LUN";
                 self.problem(text.span(), message, "add `secret_file` at the beginning of the file");
-                PathLost::Move
             }
-            Some((text, _)) => {
-                let message = "unknown `path_lost` action";
-                self.problem(text.span(), message, "write \"redirect\" or \"move\"");
-                PathLost::Move
-            }
+            _ => {}
         }
+        action.unwrap_or(if secret && !shared { PathLost::Redirect } else { PathLost::Move })
     }
 
     fn group(
@@ -357,19 +364,16 @@ impl Resolver<'_> {
             Some((text, _)) => match time::parse(text.get_ref()) {
                 Ok(time) => Failback::After(time),
                 Err(error) => {
-                    self.problem(text.span(), error, "or write \"never\" or \"immediate\"");
+                    self.problem(text.span(), error.to_string(), "or write \"never\" or \"immediate\"");
                     Failback::Never
                 }
             },
         };
-        let isolated = match table.isolated.as_ref().map(|text| (text, text.get_ref().as_str())) {
-            None | Some((_, "run")) => Isolated::Run,
-            Some((_, "stop")) => Isolated::Stop,
-            Some((text, _)) => {
-                self.problem(text.span(), "unknown action", "write \"run\" or \"stop\"");
-                Isolated::Stop
-            }
-        };
+        let isolated = self.action(
+            "isolated",
+            table.isolated.as_ref(),
+            [("run", Isolated::Run), ("stop", Isolated::Stop)],
+        );
         if table.lun.is_empty() {
             self.problem(
                 table.name.span(),
@@ -395,22 +399,17 @@ impl Resolver<'_> {
             luns.push(spec);
         }
         let resources = devices::prepend(devices, self.resources(table));
-        let restarts = self.number(table.restarts.as_ref(), 3, 0..=1000);
-        let restart_window = self.time(table.restart_window.as_ref(), 600 * SECOND, SECOND..=24 * HOUR);
-        let retry_after = self.time(table.retry_after.as_ref(), 60 * SECOND, SECOND..=24 * HOUR);
-        let path_wait = self.time(table.path_wait.as_ref(), 10 * SECOND, Duration::ZERO..=24 * HOUR);
-        let path_lost = self.path_lost(table.path_lost.as_ref(), secret, nodes_at_once > 1);
         GroupSettings {
             name,
             nodes: allowed,
             nodes_at_once,
             failback,
-            isolated,
-            restarts,
-            restart_window,
-            retry_after,
-            path_wait,
-            path_lost,
+            isolated: isolated.unwrap_or(Isolated::Run),
+            restarts: self.number(table.restarts.as_ref(), 3, 0..=1000),
+            restart_window: self.time(table.restart_window.as_ref(), 600 * SECOND, SECOND..=24 * HOUR),
+            retry_after: self.time(table.retry_after.as_ref(), 60 * SECOND, SECOND..=24 * HOUR),
+            path_wait: self.time(table.path_wait.as_ref(), 10 * SECOND, Duration::ZERO..=24 * HOUR),
+            path_lost: self.path_lost(table.path_lost.as_ref(), secret, nodes_at_once > 1),
             luns,
             resources,
         }
@@ -453,6 +452,9 @@ impl Resolver<'_> {
             None => index.to_string(),
         };
         let mut url = self.keep(table.url.span(), url::parse(table.url.get_ref()))?;
+        if url.arguments != Arguments::default() {
+            self.problem(table.url.span(), "arguments after a ? are not supported here", "");
+        }
         if url.password.is_some() {
             self.problem(
                 table.url.span(),
@@ -466,14 +468,12 @@ impl Resolver<'_> {
         if url.user.is_some() != table.secret_file.is_some() {
             self.problem(table.url.span(), "CHAP needs a `user` and a `secret_file`", "add the other one");
         }
-        let secret_file = table.secret_file.as_ref().map(|file| self.directory.join(file.get_ref()));
-        Some(LunSettings { name, url, secret_file })
+        Some(LunSettings { name, url, secret_file: self.path(table.secret_file.as_ref()) })
     }
 }
 
 /// Derives the default tag (reservation key prefix) from the cluster name, because clusters that share a
 /// target need different tags.
-#[must_use]
 pub fn tag_of(name: &str) -> NonZeroU16 {
     let [a, b, c, d] = crc32c::crc32c(name.as_bytes()).to_be_bytes();
     NonZeroU16::new(u16::from_be_bytes([a ^ c, b ^ d])).unwrap_or(NonZeroU16::MIN)

@@ -102,16 +102,18 @@ impl Resolver<'_> {
         }
         let defaults = ResourceSettings::new(self.name(&table.name)?, Start::Command(Vec::new()));
         let intervals = Duration::from_millis(100)..=24 * HOUR;
+        let actions = [("block", StopFailure::Block), ("move", StopFailure::Move)];
+        let on_stop_failure = self.action("on_stop_failure", table.on_stop_failure.as_ref(), actions);
         let mut resource = ResourceSettings {
             after,
             needs_quorum: table.needs_quorum.as_ref().is_some_and(|key| *key.get_ref()),
             user: table.user.as_ref().map(|user| user.get_ref().clone()),
-            directory: table.directory.as_ref().map(|directory| self.directory.join(directory.get_ref())),
+            directory: self.path(table.directory.as_ref()),
             environment: self.variables("", table.env.as_ref()),
             start_timeout: self.optional_time(table.start_timeout.as_ref(), SECOND..=24 * HOUR),
             stop_timeout: self.optional_time(table.stop_timeout.as_ref(), Duration::ZERO..=24 * HOUR),
             interval: self.time(table.interval.as_ref(), defaults.interval, intervals),
-            on_stop_failure: self.stop_failure(table.on_stop_failure.as_ref()),
+            on_stop_failure: on_stop_failure.unwrap_or(defaults.on_stop_failure),
             ..defaults
         };
         let [start, stop, monitor] = match (&table.ocf, &table.systemd) {
@@ -134,17 +136,6 @@ impl Resolver<'_> {
             monitor: Some(monitor),
             ..resource
         })
-    }
-
-    fn stop_failure(&mut self, text: Option<&At<String>>) -> StopFailure {
-        match text.map(|text| (text, text.get_ref().as_str())) {
-            None | Some((_, "block")) => StopFailure::Block,
-            Some((_, "move")) => StopFailure::Move,
-            Some((text, _)) => {
-                self.problem(text.span(), "unknown `on_stop_failure` action", "write \"block\" or \"move\"");
-                StopFailure::Block
-            }
-        }
     }
 
     fn own_commands(&mut self, table: &Resource, resource: ResourceSettings) -> Option<ResourceSettings> {

@@ -7,23 +7,29 @@ use rustix::fs::{Access, access};
 
 use crate::cluster::keys::NodeId;
 use crate::node_daemon::agent::{Agent, OCF_ERR_ARGS, OCF_ERR_CONFIGURED, OCF_ERR_UNIMPLEMENTED, Operation};
-use crate::node_daemon::ocf::{self, Output};
+use crate::node_daemon::ocf::{self, MetadataError, Output};
 use crate::node_daemon::settings::{ClusterSettings, ResourceSettings};
 
 /// Parameters that the OCF shell library reads. They are valid although an agent's metadata omits them.
 const IMPLICIT: [&str; 4] = ["trace_ra", "trace_file", "trace_dir", "OCF_CHECK_LEVEL"];
 
 #[derive(Debug, Default)]
-pub(super) struct Findings {
+pub struct Findings {
     /// Problems that keep a resource from starting.
-    pub(super) errors: Vec<String>,
+    pub errors: Vec<String>,
     /// Warnings, for example that an agent's validation failed, perhaps only because its storage is not
     /// attached.
-    pub(super) notes: Vec<String>,
+    pub notes: Vec<String>,
+}
+
+impl Findings {
+    fn error(error: impl ToString) -> Self {
+        Self { errors: vec![error.to_string()], notes: Vec::new() }
+    }
 }
 
 /// Checks the resources that `node` may run. Runs their OCF agents synchronously.
-pub(super) fn check(cluster: &ClusterSettings, node: NodeId) -> Findings {
+pub fn check_resources(cluster: &ClusterSettings, node: NodeId) -> Findings {
     let mut all = Findings::default();
     // Only check access, because opening the watchdog would arm it.
     if let Some(device) = &cluster.watchdog
@@ -31,10 +37,13 @@ pub(super) fn check(cluster: &ClusterSettings, node: NodeId) -> Findings {
     {
         all.errors.push(format!("cannot use the watchdog device {}: {error}", device.display()));
     }
-    for group in cluster.groups.iter().filter(|group| group.nodes.contains(&node)) {
+    for group in cluster.groups_of(node) {
         for spec in &group.resources {
-            let found =
-                resource(spec).unwrap_or_else(|error| Findings { errors: vec![error], notes: Vec::new() });
+            let found = match spec.launch(Operation::Check, &[], &[]).account() {
+                Ok(_) if spec.agent != Agent::Ocf => continue,
+                Ok(_) => check_agent(spec).unwrap_or_else(Findings::error),
+                Err(error) => Findings::error(error),
+            };
             let named = |text| format!("resource {} of {}: {text}", spec.name, group.name);
             all.errors.extend(found.errors.into_iter().map(named));
             all.notes.extend(found.notes.into_iter().map(named));
@@ -43,11 +52,7 @@ pub(super) fn check(cluster: &ClusterSettings, node: NodeId) -> Findings {
     all
 }
 
-fn resource(spec: &ResourceSettings) -> Result<Findings, String> {
-    spec.launch(Operation::Check, &[], &[]).account().map_err(|error| error.to_string())?;
-    if spec.agent != Agent::Ocf {
-        return Ok(Findings::default());
-    }
+fn check_agent(spec: &ResourceSettings) -> Result<Findings, MetadataError> {
     let text = ocf::metadata(spec)?;
     let metadata = ocf::parse(&text)?;
     let given = spec.environment.iter().filter_map(|(name, _)| name.strip_prefix("OCF_RESKEY_"));

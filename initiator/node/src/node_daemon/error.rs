@@ -1,10 +1,41 @@
-//! Why a daemon ends, and whether another start can succeed.
+//! Why a daemon ends, and the errors that several of its parts share.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 use crate::cluster::membership::Incarnation;
 use crate::cluster::membership::driver::StateFileError;
 use crate::iscsi::engine::state::StateError;
 use crate::nbd::SocketError;
-use crate::node_daemon::sockets::SocketsError;
+
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {source}", path.display())]
+pub(crate) struct FileError {
+    path: PathBuf,
+    source: io::Error,
+}
+
+impl FileError {
+    /// For `map_err`.
+    pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> Self {
+        |source| Self { path: path.to_owned(), source }
+    }
+}
+
+impl From<FileError> for io::Error {
+    fn from(error: FileError) -> Self {
+        Self::new(error.source.kind(), error)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ListenError {
+    #[error("cannot listen on {0} (`metrics`): {1}")]
+    Metrics(SocketAddr, io::Error),
+    #[error("cannot listen on TCP port {0} for redirected I/O (`path_lost`): {1}")]
+    Relay(SocketAddr, io::Error),
+}
 
 /// Why a daemon failed.
 #[derive(Debug, thiserror::Error)]
@@ -32,8 +63,12 @@ pub enum EndError {
 }
 
 impl EndError {
+    pub(super) fn local(error: impl std::fmt::Display) -> Self {
+        Self::Local(error.to_string())
+    }
+
     /// `lasts` means that the error is permanent, so the next start would fail in the same way.
-    pub(in crate::node_daemon) fn of(error: &impl std::fmt::Display, lasts: bool) -> Self {
+    pub(super) fn of(error: &impl std::fmt::Display, lasts: bool) -> Self {
         if lasts { Self::Wrong(error.to_string()) } else { Self::Local(error.to_string()) }
     }
 }
@@ -53,11 +88,5 @@ impl From<StateError> for EndError {
 impl From<SocketError> for EndError {
     fn from(error: SocketError) -> Self {
         Self::of(&error, matches!(error, SocketError::Long(_) | SocketError::NotASocket(_)))
-    }
-}
-
-impl From<SocketsError> for EndError {
-    fn from(error: SocketsError) -> Self {
-        Self::of(&error, matches!(error, SocketsError::Foreign(_) | SocketsError::Name(_)))
     }
 }
