@@ -16,6 +16,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::{Writer, debug_fn};
+use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
 use crate::Stream;
 use crate::repeats::Repeats;
@@ -45,7 +46,7 @@ pub fn complete_filter(filter: &str, program: &str, crates: &[&str]) -> String {
 ///
 /// # Errors
 /// Fails if the process already has a logger.
-pub fn start(filter: EnvFilter, with_target: bool) -> Result<(), String> {
+pub fn start(filter: EnvFilter, with_target: bool) -> Result<(), TryInitError> {
     tracing_subscriber::fmt()
         .fmt_fields(debug_fn(write_field).delimited(" "))
         .with_env_filter(filter)
@@ -54,8 +55,8 @@ pub fn start(filter: EnvFilter, with_target: bool) -> Result<(), String> {
         .with_ansi(io::stderr().is_terminal())
         // Do not log the subscriber's own errors: that would bypass the queue, and panic if the write fails.
         .log_internal_errors(false)
+        .finish()
         .try_init()
-        .map_err(|error| error.to_string())
 }
 
 fn write_field(writer: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> fmt::Result {

@@ -1,65 +1,70 @@
 //! Decodes text files saved on Windows. Notepad may write a byte order mark, and `>` in PowerShell 5 writes
 //! UTF-16.
 
-use std::io::Read;
+use std::io::{self, Read};
 
-/// Reads and [`decode`]s `file`. Stops after `limit` bytes, because a device or a pipe reports no length.
-///
-/// # Errors
-/// Fails if `file` cannot be read or decoded, or is longer than `limit`.
-pub fn read(file: impl Read, limit: u64) -> Result<String, String> {
+use encoding_rs::UTF_8;
+
+/// Why a file is not text. No message quotes the file.
+#[derive(Debug, thiserror::Error)]
+pub enum TextError {
+    /// The file cannot be read.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The file has more than this number of bytes.
+    #[error("it exceeds the limit of {0} bytes")]
+    TooLong(u64),
+    /// The file has a NUL character.
+    #[error("it is not a text file, or it is UTF-32 or UTF-16 without a byte order mark; save it as UTF-8")]
+    Nul,
+    /// The bytes of a line are not valid in the file's encoding.
+    #[error("line {line} is not {encoding}; if the file uses a Windows code page (ANSI), save it as UTF-8")]
+    Malformed {
+        /// The line's number.
+        line: usize,
+        /// The encoding's name.
+        encoding: &'static str,
+    },
+}
+
+/// Reads and [`decode`]s `file`, which may have at most `limit` bytes.
+pub fn read(file: impl Read, limit: u64) -> Result<String, TextError> {
+    decode(&read_bytes(file, limit)?)
+}
+
+/// Reads `file`. Stops after `limit` bytes, because a device or a pipe reports no length.
+pub fn read_bytes(file: impl Read, limit: u64) -> Result<Vec<u8>, TextError> {
     let mut bytes = Vec::new();
-    file.take(limit.saturating_add(1)).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
-    if bytes.len() as u64 > limit {
-        return Err(format!("it exceeds the limit of {limit} bytes"));
-    }
-    decode(&bytes)
+    file.take(limit.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > limit { Err(TextError::TooLong(limit)) } else { Ok(bytes) }
 }
 
-/// Decodes UTF-8 or UTF-16, with or without a byte order mark. The result is never reallocated, so wiping it
-/// leaves no copy of a decoded secret in memory.
-///
-/// # Errors
-/// Fails on any other encoding, with a message that gives the remedy and quotes nothing from the file.
-pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err("it is UTF-32; save it as UTF-8".into()),
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        // Without a byte order mark, detect UTF-16 by the zero bytes in its first two characters.
-        [1..=0x7f, 0, 1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes),
-        [0, 1..=0x7f, 0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes),
-        _ => utf8(bytes),
-    }
+/// Decodes UTF-8, or the encoding that a byte order mark names. Malformed bytes become U+FFFD.
+pub fn decode_lossy(bytes: &[u8]) -> Result<String, TextError> {
+    let (text, ..) = UTF_8.decode(bytes);
+    if text.contains('\0') { Err(TextError::Nul) } else { Ok(text.into_owned()) }
 }
 
-fn utf8(bytes: &[u8]) -> Result<String, String> {
-    str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-        let line = bytes.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count() + 1;
-        format!("line {line} is not UTF-8; if the file uses a Windows code page (ANSI), save it as UTF-8")
-    })
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let (units, rest) = bytes.as_chunks();
-    let chars = || char::decode_utf16(units.iter().copied().map(unit));
-    if !rest.is_empty() || chars().any(|c| c.is_err()) {
-        return Err("it starts as UTF-16 but is not valid UTF-16; save it as UTF-8".into());
+/// Like [`decode_lossy`], but refuses malformed bytes.
+pub fn decode(bytes: &[u8]) -> Result<String, TextError> {
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    if text.contains('\0') {
+        return Err(TextError::Nul);
     }
-    let mut text = String::with_capacity(3 * units.len());
-    text.extend(chars().flatten());
-    Ok(text)
+    if is_malformed {
+        let valid = text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+        let line = 1 + valid.filter(|c| *c == '\n').count();
+        return Err(TextError::Malformed { line, encoding: encoding.name() });
+    }
+    Ok(text.into_owned())
 }
 
 /// `text` in each encoding that [`decode`] accepts.
 #[cfg(test)]
 pub(super) fn encodings(text: &str) -> Vec<Vec<u8>> {
-    let all = [text.to_owned(), format!("\u{feff}{text}")].map(|text| {
-        let utf16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect();
-        [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
-    });
-    all.concat()
+    let marked = format!("\u{feff}{text}");
+    let utf16 = |unit: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(unit).collect();
+    vec![text.into(), marked.clone().into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
 }
 
 #[cfg(test)]
@@ -71,10 +76,12 @@ mod tests {
         for (bytes, cause) in [
             (&b"a = 1\n# B\xfcro\n"[..], "line 2 is not UTF-8"),
             (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
-            (b"\xff\xfea\0\n", "not valid UTF-16"),
-            (b"\xff\xfe\x00\xd8a\0", "not valid UTF-16"),
+            (b"a\0=\0\xfc\0", "UTF-16 without a byte order mark"),
+            (b"\0a\0=", "UTF-16 without a byte order mark"),
+            (b"\xff\xfea\0\n", "line 1 is not UTF-16LE"),
+            (b"\xff\xfe\n\0\x00\xd8a\0", "line 2 is not UTF-16LE"),
         ] {
-            assert!(decode(bytes).unwrap_err().contains(cause), "{bytes:?}");
+            assert!(decode(bytes).unwrap_err().to_string().contains(cause), "{bytes:?}");
         }
     }
 
@@ -82,7 +89,7 @@ mod tests {
     fn reading_stops_at_the_limit() {
         assert_eq!(read(&b"a = 1"[..], 5).unwrap(), "a = 1");
         let mut long = &b"a = 1234"[..];
-        assert_eq!(read(&mut long, 5).unwrap_err(), "it exceeds the limit of 5 bytes");
+        assert_eq!(read(&mut long, 5).unwrap_err().to_string(), "it exceeds the limit of 5 bytes");
         assert_eq!(long, b"34");
     }
 
@@ -92,7 +99,7 @@ mod tests {
         #[test]
         fn all_encodings_round_trip(text in r"[ -~\n]{2}(\PC|\r\n){0,40}") {
             for bytes in encodings(&text) {
-                assert_eq!(decode(&bytes).as_ref(), Ok(&text));
+                assert_eq!(decode(&bytes).unwrap(), text);
             }
         }
     }

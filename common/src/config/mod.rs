@@ -1,11 +1,10 @@
 //! Parsers for user input that both programs share: sizes, secrets, paths and text encodings.
 //!
 //! TOML is parsed elsewhere (toml and serde). [`ConfigError`] reports its errors with file, line, column and
-//! key, using a [`Dictionary`] of each file's keys.
+//! key.
 
 pub mod encoding;
 pub mod exposure;
-mod key_path;
 pub mod nearest;
 pub mod path;
 pub(crate) mod printable;
@@ -19,6 +18,6 @@ pub mod size;
 mod toml_error;
 pub(crate) mod url_secrets;
 
-pub use problem::{ConfigError, Dictionary, Problem};
+pub use problem::{ConfigError, Problem};
 #[cfg(feature = "toml")]
 pub use toml_error::Hints;

@@ -6,36 +6,52 @@ const UNITS: [&str; 7] = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 const BLOCK: u128 = 4096;
 const DECIMALS_MAX: usize = 15;
 
+/// Why a size or a rate is invalid. Most variants hold the text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum SizeError {
+    #[error("invalid size {0:?}: expected a number and K, M, G, T or P (units of 1024), such as 512M or 10G")]
+    Syntax(String),
+    #[error("invalid size {0:?}: a leading + is allowed only when growing a disk")]
+    Plus(String),
+    #[error("invalid size {0:?}: a comma is ambiguous; use a decimal point and no thousands separator")]
+    Comma(String),
+    #[error("size {0:?} is too large")]
+    TooLarge(String),
+    #[error("size {0:?} is not a whole number of bytes")]
+    Fraction(String),
+    #[error("rate {0:?} looks like bits; give bytes per second, such as 100M")]
+    Bits(String),
+    #[error("the size must be greater than 0")]
+    Zero,
+}
+
 /// Parses a number of bytes, which may be 0.
 ///
 /// A fractional result is rounded up to a whole byte or, for units of `M` and larger, to a multiple of 4 KiB.
 /// So `1.33 GiB`, as [`display`] prints it, is a valid disk size.
-///
-/// # Errors
-/// Returns a message for the user if the size is malformed or exceeds `u64`.
-pub fn parse(text: &str) -> Result<u64, String> {
-    let invalid = |reason: &str| format!("invalid size {text:?}: {reason}");
+pub fn parse(text: &str) -> Result<u64, SizeError> {
     let size = text.trim();
     if size.starts_with('+') {
-        return Err(invalid("a leading + is allowed only when growing a disk"));
+        return Err(SizeError::Plus(text.into()));
     }
     if size.contains(',') {
-        return Err(invalid("a comma is ambiguous; use a decimal point and no thousands separator"));
+        return Err(SizeError::Comma(text.into()));
     }
     let (number, unit) = size.split_at(size.bytes().take_while(|b| b.is_ascii_digit() || *b == b'.').count());
     let (whole, decimals) = number.split_once('.').unwrap_or((number, "0"));
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
     let is_number = is_digits(whole) && is_digits(decimals) && decimals.len() <= DECIMALS_MAX;
     let Some(shift) = shift_of(unit.trim_start()).filter(|_| is_number) else {
-        return Err(invalid("expected a number and K, M, G, T or P (units of 1024), such as 512M or 10G"));
+        return Err(SizeError::Syntax(text.into()));
     };
-    let too_large = || format!("size {text:?} is too large");
+    let too_large = || SizeError::TooLarge(text.into());
     let scale = decimals.bytes().fold(1u128, |scale, _| scale * 10);
     let scaled = format!("{whole}{decimals}").parse::<u128>().ok();
     let scaled = scaled.and_then(|scaled| scaled.checked_mul(1 << shift)).ok_or_else(too_large)?;
     let bytes = match shift {
         _ if scaled.is_multiple_of(scale) => scaled / scale,
-        0 => return Err(format!("size {text:?} is not a whole number of bytes")),
+        0 => return Err(SizeError::Fraction(text.into())),
         10 => scaled.div_ceil(scale),
         _ => scaled.div_ceil(scale).next_multiple_of(BLOCK),
     };
@@ -56,11 +72,11 @@ fn shift_of(unit: &str) -> Option<usize> {
 ///
 /// # Errors
 /// As [`parse`]. `Mb` and similar units are rejected, since in a rate they usually mean bits.
-pub fn parse_rate(text: &str) -> Result<u64, String> {
+pub fn parse_rate(text: &str) -> Result<u64, SizeError> {
     let size = text.trim_end();
     let size = size.strip_suffix("/s").unwrap_or(size);
     if size.strip_suffix('b').is_some_and(|rest| rest.ends_with(['K', 'M', 'G', 'T'])) {
-        return Err(format!("rate {text:?} looks like bits; give bytes per second, such as 100M"));
+        return Err(SizeError::Bits(text.into()));
     }
     parse(size)
 }
@@ -76,10 +92,7 @@ pub enum NewSize {
 
 impl NewSize {
     /// Parses a size above 0, with or without a leading `+`.
-    ///
-    /// # Errors
-    /// As [`parse_nonzero`].
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, SizeError> {
         match text.trim_start().strip_prefix('+') {
             Some(increment) => parse_nonzero(increment).map(Self::Increment),
             None => parse_nonzero(text).map(Self::Absolute),
@@ -97,13 +110,9 @@ impl NewSize {
     }
 }
 
-/// Parses a size above 0.
-///
-/// # Errors
-/// As [`parse`], and if the size is 0.
-pub fn parse_nonzero(text: &str) -> Result<u64, String> {
+fn parse_nonzero(text: &str) -> Result<u64, SizeError> {
     match parse(text)? {
-        0 => Err("the size must be greater than 0".into()),
+        0 => Err(SizeError::Zero),
         bytes => Ok(bytes),
     }
 }
@@ -151,7 +160,7 @@ mod tests {
     #[test]
     fn invalid_sizes_get_specific_error_messages() {
         for text in ["", "G", "-1G", "1.G", ".5G", "1.2.3G", "1X", "1é", "1e3", "1 0G", "1Gbit", "1GG"] {
-            assert!(parse(text).unwrap_err().contains("such as 512M"), "{text}");
+            assert!(parse(text).unwrap_err().to_string().contains("such as 512M"), "{text}");
         }
         for (text, cause) in [
             ("1.5", "whole number"),
@@ -161,7 +170,7 @@ mod tests {
             ("16E", "too large"),
             ("999999999999999999999999999999999999999999P", "too large"),
         ] {
-            assert!(parse_nonzero(text).unwrap_err().contains(cause), "{text}");
+            assert!(parse_nonzero(text).unwrap_err().to_string().contains(cause), "{text}");
         }
     }
 
@@ -176,7 +185,7 @@ mod tests {
     #[test]
     fn rate_parser_accepts_byte_units_and_rejects_bit_units() {
         assert_eq!((parse_rate("1 MiB/s"), parse_rate("1Mib")), (Ok(1 << 20), Ok(1 << 20)));
-        assert!(parse_rate("1Gb/s").unwrap_err().contains("bits"));
+        assert!(parse_rate("1Gb/s").unwrap_err().to_string().contains("bits"));
     }
 
     #[test]

@@ -46,18 +46,3 @@ pub use target_side::{
     LoginRefusal, LoginSession, RequestedSession, SessionLogin, SessionNumbers, TargetLogin,
     TargetLoginError, TargetPolicy, TargetStep,
 };
-
-/// The category of a login failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Fault {
-    /// The peer sent malformed data.
-    PeerNonsense,
-    /// The peer sent well-formed data that violates the protocol.
-    PeerBrokeRules,
-    /// The two sides have no option in common.
-    NoCommonOption,
-    /// The peer failed authentication or is not authorized.
-    NotAllowed,
-    /// The cause is on this side.
-    Local,
-}

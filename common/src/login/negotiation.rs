@@ -12,7 +12,6 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::Fault;
 use super::offer::ValidOffer;
 use super::parameters::{ConnectionParameters, SessionParameters, TaskReporting};
 use super::rules::{IRRELEVANT, NOT_UNDERSTOOD, Outcome, REJECT, Reply, Rule};
@@ -104,18 +103,6 @@ pub enum NegotiationError {
         /// MaxBurstLength.
         max: u32,
     },
-}
-
-impl NegotiationError {
-    /// The category of the failure.
-    #[must_use]
-    pub const fn fault(&self) -> Fault {
-        match self {
-            Self::BadValue { .. } => Fault::PeerNonsense,
-            Self::NoCommonValue { .. } => Fault::NoCommonOption,
-            _ => Fault::PeerBrokeRules,
-        }
-    }
 }
 
 /// Number of characters of an over-long value that an error shows.

@@ -14,12 +14,6 @@ impl Peripheral {
     /// Qualifier 011b, type 1Fh: no logical unit is supported at this LUN (SPC-4 table 148).
     pub const ABSENT: Self = Self(0x7f);
 
-    /// PERIPHERAL QUALIFIER: 0 if a device is connected.
-    #[must_use]
-    pub const fn qualifier(self) -> u8 {
-        self.0 >> 5
-    }
-
     /// PERIPHERAL DEVICE TYPE.
     #[must_use]
     pub const fn device_type(self) -> u8 {
@@ -147,6 +141,6 @@ mod tests {
 
     #[test]
     fn absent_lun_has_peripheral_qualifier_3() {
-        assert_eq!((Peripheral::ABSENT.qualifier(), Peripheral::ABSENT.device_type()), (3, 0x1f));
+        assert_eq!(Peripheral::ABSENT.device_type(), 0x1f);
     }
 }

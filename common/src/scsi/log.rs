@@ -1,7 +1,5 @@
 //! Log pages (SPC-4 §7.3): page header and parameters.
 
-use super::bytes::{u8_at, u16_at};
-
 /// PAGE CODE of Supported Log Pages (SPC-4 §7.3.19).
 pub const SUPPORTED_PAGES: u8 = 0x00;
 /// PAGE CODE of Write Error Counters (SPC-4 §7.3.24).
@@ -61,34 +59,16 @@ pub fn encode_parameters(parameters: &[Parameter]) -> Vec<u8> {
     out
 }
 
-/// Decodes the page code, subpage code and complete parameters of a possibly truncated page. `None` if the
-/// header is incomplete.
-#[must_use]
-pub fn decode_page(bytes: &[u8]) -> Option<(u8, u8, Vec<Parameter>)> {
-    let (page, subpage, len) = (u8_at(bytes, 0)? & 0x3f, u8_at(bytes, 1)?, u16_at(bytes, 2)?);
-    let body = bytes.get(4..)?;
-    let mut rest = body.get(..body.len().min(len.into()))?;
-    let mut all = Vec::new();
-    while let (Some(code), Some(control), Some(len)) = (u16_at(rest, 0), u8_at(rest, 2), u8_at(rest, 3)) {
-        let Some(value) = rest.get(4..4 + usize::from(len)) else { break };
-        all.push(Parameter { code, format: control & 3, value: value.to_vec() });
-        rest = rest.get(4 + usize::from(len)..).unwrap_or_default();
-    }
-    Some((page, subpage, all))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn complete_and_truncated_log_pages_are_decoded() {
+    fn page_has_a_header_before_each_parameter() {
         let parameters =
             vec![Parameter::counter(5, 1 << 40), Parameter { code: 0, format: 3, value: vec![1, 2, 3] }];
         let page = encode_page(WRITE_ERROR_COUNTERS, 0, &encode_parameters(&parameters));
-        assert_eq!(decode_page(&page), Some((2, 0, parameters.clone())));
-        assert_eq!(decode_page(&page[..page.len() - 1]), Some((2, 0, parameters[..1].to_vec())));
-        assert_eq!(decode_page(&page[..3]), None);
+        assert_eq!(page, [2, 0, 0, 19, 0, 5, 0, 8, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 3, 3, 1, 2, 3]);
     }
 
     #[test]

@@ -25,36 +25,29 @@ pub use asc::{Asc, AscInfo};
 pub use bytes::ascii_field;
 pub use capacity::Capacity;
 pub use cdb::{
-    Cdb, CdbError, CompareAndWrite, FieldOverflow, Form as CdbForm, FormatUnit, LogSense, ModeSelect,
-    ModeSense, ReadDefectData, Sanitize, SanitizeAction, SynchronizeCache, Transfer, Verify, WriteSame,
+    Cdb, CdbError, CompareAndWrite, FieldOverflow, FormatUnit, LogSense, ModeSelect, ModeSense,
+    ReadDefectData, Sanitize, SanitizeAction, SynchronizeCache, Transfer, Verify, WriteSame,
 };
 pub use designator::{Association, Designation, Designator};
 pub use inquiry::{Peripheral, StandardInquiry};
 pub use lba_status::{LbaStatus, ProvisioningStatus};
-pub use log::Parameter as LogParameter;
 pub use lun::Lun;
-pub use mode::{BlockDescriptor, ModeHeader, Page as ModePage};
-pub use opcode_table::{
-    Field as CdbField, Lookup as OpcodeLookup, MediumAccess, OpcodeSet, Operation, OperationInfo,
-    ReservationRule,
-};
+pub use mode::{BlockDescriptor, ModeHeader};
+pub use opcode_table::{MediumAccess, OpcodeSet, Operation, OperationInfo, ReservationRule};
 pub use persistent::{
-    AnyTransportId, BasicList, Capabilities, FullStatus, Held, Key as ReservationKey, ListError, ReadKeys,
-    ReadReservation, RegisterAndMoveList, Registrant, ReservationType, TransportId, TransportIdError,
+    AnyTransportId, BasicList, Capabilities, FullStatus, Held, ListError, ReadKeys, ReadReservation,
+    RegisterAndMoveList, Registrant, ReservationType, TransportId, TransportIdError,
 };
 pub use report_luns::SelectReport;
 pub use sense::{FieldPointer, Sense, SenseFormat, SenseKey};
 pub use status::Status;
-pub use supported_operations::{
-    CommandTimeouts, Support as CommandSupport, SupportedCommand, TaskManagementFunctions,
-};
+pub use supported_operations::{CommandTimeouts, SupportedCommand, TaskManagementFunctions};
 pub use target_port_groups::{AccessState, TargetPortGroup};
 pub use third_party_copy::{
     BlockRange, CopyStatus, Cscd, CscdId, ExtendedCopyList, ListIdUsage, ListLimits, OperatingParameters,
-    PopulateTokenList, RodToken, RodTokenInformation, Segment as CopySegment, TransferCount,
-    WriteUsingTokenList, rod::TokenFacts,
+    PopulateTokenList, RodToken, RodTokenInformation, TransferCount, WriteUsingTokenList, rod::TokenFacts,
 };
-pub use unmap::{TooShort as UnmapListTooShort, UnmapDescriptor};
+pub use unmap::UnmapDescriptor;
 pub use vpd::{
     BlockCharacteristics, BlockLimits, ExtendedInquiry, LogicalBlockProvisioning, ProvisioningType,
     ThirdPartyCopy, third_party_copy::TokenLimits,

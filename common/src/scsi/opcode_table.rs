@@ -520,19 +520,6 @@ table! {
         [0xb7 0x1f 0xff 0xff 0xff 0xff 0xff 0xff 0xff 0xff 0x00 0x00], [];
 }
 
-/// The CDB length for an operation code's group (SPC-4 §4.2.5.1): 6, 10, 12 or 16. `None` for groups without
-/// a fixed length.
-#[must_use]
-pub const fn cdb_len(opcode: u8) -> Option<usize> {
-    match opcode >> 5 {
-        0 => Some(6),
-        1 | 2 => Some(10),
-        4 => Some(16),
-        5 => Some(12),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -550,7 +537,8 @@ mod tests {
     #[test]
     fn cdb_usage_data_is_well_formed_for_every_command() {
         for info in TABLE {
-            assert_eq!(Some(info.usage.len()), cdb_len(info.opcode), "{info:?}");
+            // The group of an operation code gives the length (SPC-4 §4.2.5.1).
+            assert_eq!(info.usage.len(), [6, 10, 10, 0, 16, 12][usize::from(info.opcode >> 5)], "{info:?}");
             assert_eq!(info.usage[0], info.opcode, "{info:?}");
             assert_eq!(
                 info.usage.last(),

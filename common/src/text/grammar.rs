@@ -69,8 +69,8 @@ pub(super) fn key_value(input: &[u8]) -> IResult<&[u8], (&[u8], &[u8])> {
 }
 
 /// Whether `name` is a valid key name.
-#[must_use]
-pub fn is_key_name(name: &str) -> bool {
+#[cfg(test)]
+pub(super) fn is_key_name(name: &str) -> bool {
     all_consuming(key_name).parse(name.as_bytes()).is_ok()
 }
 

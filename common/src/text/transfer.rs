@@ -46,12 +46,6 @@ impl TextReceiver {
         whole.extend_from_slice(data);
         Pairs::decode_within(&whole, self.bounds).map(Some)
     }
-
-    /// Whether key=value text has been partly received, and more PDUs are expected.
-    #[must_use]
-    pub fn is_partial(&self) -> bool {
-        !self.buffer.is_empty()
-    }
 }
 
 /// Splits outgoing key=value text into pieces that fit the peer's MaxRecvDataSegmentLength.

@@ -15,9 +15,38 @@ use crate::config::url_secrets::redact_argument;
 use crate::name::IscsiName;
 use crate::scsi::Lun;
 
-const FORM: &str = "not of the form iscsi://[user[%password]@]host[:port]/target/lun";
-const NO_ISER: &str = "iSER is not supported; use an iscsi:// URL without the iser argument";
 const TARGET_PASSWORD: &str = "target_password=";
+
+/// Why a URL or a portal is invalid. No variant holds a password.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum UrlError {
+    #[error("not of the form iscsi://[user[%password]@]host[:port]/target/lun")]
+    Form,
+    #[error("iSER is not supported; use an iscsi:// URL without the iser argument")]
+    Iser,
+    #[error(
+        "cannot tell whether the IQN before the @ is followed by a password; write user%password, or remove the user \
+         from the URL and give it with --chap-user (`user` in a node configuration)"
+    )]
+    AmbiguousUser,
+    #[error("the target name must be 1 to 223 bytes of printable text")]
+    Target,
+    #[error("the LUN is not a number from 0 to 65535")]
+    Lun,
+    #[error("{0} must be crc32c or none")]
+    Digest(String),
+    #[error("auth must be md5, sha1, sha-256 or sha3-256")]
+    Auth,
+    #[error("force_usn is not supported; `info` shows the serial number")]
+    ForceUsn,
+    #[error("portal {0:?} is not host[:port], with an IPv6 address in brackets")]
+    Portal(String),
+    #[error("a portal has no credentials or arguments here")]
+    PortalCredentials,
+    #[error("a portal is host[:port], without a password; in a URL, an @ separates the two")]
+    PortalPassword,
+}
 
 /// The parts of a URL.
 #[derive(Clone, PartialEq, Eq)]
@@ -103,11 +132,8 @@ pub fn lun(text: &str) -> Option<Lun> {
 }
 
 /// Parses a LUN's URL.
-///
-/// # Errors
-/// Returns a message for the user if the URL is malformed or uses an unsupported feature.
-pub fn parse(text: &str) -> Result<Url, String> {
-    let rest = without_scheme(text)?.ok_or(FORM)?;
+pub fn parse(text: &str) -> Result<Url, UrlError> {
+    let rest = without_scheme(text)?.ok_or(UrlError::Form)?;
     // A password may contain a `?`, so the arguments start at the first `?` that follows a complete URL.
     let mut error = None;
     for end in rest.match_indices('?').map(|(at, _)| at).chain([rest.len()]) {
@@ -124,18 +150,18 @@ pub fn parse(text: &str) -> Result<Url, String> {
             None => {}
         }
     }
-    Err(error.unwrap_or_else(|| FORM.into()))
+    Err(error.unwrap_or(UrlError::Form))
 }
 
 /// Strips the `iscsi://` prefix. Returns `None` if the prefix is missing.
-fn without_scheme(text: &str) -> Result<Option<&str>, &'static str> {
+fn without_scheme(text: &str) -> Result<Option<&str>, UrlError> {
     let text = text.trim_start().trim_end_matches(['\r', '\n']);
-    if text.starts_with("iser://") { Err(NO_ISER) } else { Ok(text.strip_prefix("iscsi://")) }
+    if text.starts_with("iser://") { Err(UrlError::Iser) } else { Ok(text.strip_prefix("iscsi://")) }
 }
 
 /// Parses `body`, the part of a URL between scheme and query. It is split from the right, since a password
 /// may contain a `/`. `None` if `body` does not have the structure of a URL.
-fn parse_body(body: &str, query: &str) -> Option<Result<Url, String>> {
+fn parse_body(body: &str, query: &str) -> Option<Result<Url, UrlError>> {
     // Reject `target_password` outside the query. It could otherwise be parsed as part of the user name,
     // which is sent in clear text.
     if body.to_ascii_lowercase().contains(TARGET_PASSWORD) {
@@ -151,10 +177,10 @@ fn parse_body(body: &str, query: &str) -> Option<Result<Url, String>> {
         let (user, password) = split_credentials(credentials)?;
         // Omit `host` from the error if an `@` follows it, because `host` may then be part of a password.
         let is_doubtful = [target, number, query].iter().any(|part| part.contains('@'));
-        let portal = address(host).map_err(|error| if is_doubtful { FORM.into() } else { error })?;
-        let lun = lun(number).ok_or("the LUN is not a number from 0 to 65535")?;
+        let portal = address(host).map_err(|error| if is_doubtful { UrlError::Form } else { error })?;
+        let lun = lun(number).ok_or(UrlError::Lun)?;
         let target = percent_decode(target).and_then(|name| IscsiName::foreign(&name).ok());
-        let target = target.ok_or("the target name must be 1 to 223 bytes of printable text")?;
+        let target = target.ok_or(UrlError::Target)?;
         Ok(Url { user, password, portal, target, lun, arguments: Arguments::default() })
     };
     Some(parts())
@@ -162,16 +188,14 @@ fn parse_body(body: &str, query: &str) -> Option<Result<Url, String>> {
 
 /// Splits the user from the password. As in libiscsi, an empty user or password means no credentials, since a
 /// script may build the URL from unset variables.
-fn split_credentials(text: &str) -> Result<(Option<String>, Option<String>), &'static str> {
-    const AMBIGUOUS: &str = "cannot tell whether the IQN before the @ is followed by a password; write \
-        user%password, or remove the user from the URL and give it with --chap-user (`user` in a node configuration)";
+fn split_credentials(text: &str) -> Result<(Option<String>, Option<String>), UrlError> {
     let is_iqn = text.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("iqn."));
     let (user, password) = match (text.split_once('%'), text.split_once(':')) {
         (Some((user, password)), _) => (user, Some(password)),
         (None, Some((user, password))) if !is_iqn => (user, Some(password)),
         // Reject text that starts with `iqn.` but is not a valid IQN. It may be `user:password`, and using
         // all of it as the user name would send the password in clear text.
-        (None, Some(_)) if text.parse::<IscsiName>().is_err() => return Err(AMBIGUOUS),
+        (None, Some(_)) if text.parse::<IscsiName>().is_err() => return Err(UrlError::AmbiguousUser),
         (None, _) => (text, None),
     };
     if user.is_empty() || password == Some("") {
@@ -193,13 +217,13 @@ fn percent_decode(text: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-fn arguments(pairs: &[(&str, &str)]) -> Result<Arguments, String> {
+fn arguments(pairs: &[(&str, &str)]) -> Result<Arguments, UrlError> {
     let mut arguments = Arguments::default();
     for &(key, value) in pairs {
         let text = || (!value.is_empty()).then(|| value.to_owned());
         let digest = || match value {
             "crc32c" | "none" => Ok(Some(value != "none")),
-            _ => Err(format!("{key} must be crc32c or none")),
+            _ => Err(UrlError::Digest(key.into())),
         };
         match key {
             "target_user" => arguments.target_user = text(),
@@ -209,12 +233,12 @@ fn arguments(pairs: &[(&str, &str)]) -> Result<Arguments, String> {
             "auth" => {
                 let mut known = ["md5", "sha1", "sha-256", "sha3-256"].into_iter().zip(5..);
                 let found = known.find(|(name, _)| *name == value);
-                arguments.auth = Some(found.ok_or("auth must be md5, sha1, sha-256 or sha3-256")?.1);
+                arguments.auth = Some(found.ok_or(UrlError::Auth)?.1);
             }
-            "iser" => return Err(NO_ISER.into()),
+            "iser" => return Err(UrlError::Iser),
             // Reject `force_usn` instead of ignoring it, because users rely on its serial number check to
             // avoid writing to the wrong disk.
-            "force_usn" => return Err("force_usn is not supported; `info` shows the serial number".into()),
+            "force_usn" => return Err(UrlError::ForceUsn),
             // Redact the name of an unknown argument that follows `target_password`. If the password contains
             // `&`, this name is really part of the password.
             _ if arguments.target_password.is_some() => arguments.unknown.push("...".into()),
@@ -226,14 +250,9 @@ fn arguments(pairs: &[(&str, &str)]) -> Result<Arguments, String> {
 
 /// Parses a portal: `host[:port][,tag]`, or a URL without credentials, whose path is ignored. The tag is
 /// dropped.
-///
-/// # Errors
-/// Returns a message for the user if the address is malformed or has credentials or arguments.
-pub fn portal(text: &str) -> Result<TargetAddress, String> {
+pub fn portal(text: &str) -> Result<TargetAddress, UrlError> {
     match without_scheme(text)? {
-        Some(rest) if rest.contains(['@', '?']) => {
-            Err("a portal has no credentials or arguments here".into())
-        }
+        Some(rest) if rest.contains(['@', '?']) => Err(UrlError::PortalCredentials),
         Some(rest) => address(rest.split('/').next().unwrap_or_default()),
         None => address(text),
     }
@@ -241,10 +260,7 @@ pub fn portal(text: &str) -> Result<TargetAddress, String> {
 
 /// Parses a discovery portal, given as an address or as a URL with optional credentials and arguments. The
 /// result's target and LUN are placeholders.
-///
-/// # Errors
-/// Returns a message for the user if the address or an argument is invalid.
-pub fn discovery(text: &str) -> Result<Url, String> {
+pub fn discovery(text: &str) -> Result<Url, UrlError> {
     let Some(rest) = without_scheme(text)? else {
         return parse(&format(address(text)?, "discovery", Lun(0)));
     };
@@ -256,10 +272,10 @@ pub fn discovery(text: &str) -> Result<Url, String> {
     })
 }
 
-fn address(text: &str) -> Result<TargetAddress, String> {
+fn address(text: &str) -> Result<TargetAddress, UrlError> {
     // Only an IPv6 zone, in brackets, may contain a %. Any other % starts a misplaced password.
     if text.contains('%') && !text.starts_with('[') {
-        return Err("a portal is host[:port], without a password; in a URL, an @ separates the two".into());
+        return Err(UrlError::PortalPassword);
     }
     // libiscsi treats the text after the last colon as the port, even in an unbracketed IPv6 address.
     let unbracketed = text.rsplit_once(':').and_then(|(host, port)| {
@@ -274,7 +290,7 @@ fn address(text: &str) -> Result<TargetAddress, String> {
                 true => redact_argument(text),
                 false => redact_argument(&format!("://{text}")).split_off(3),
             };
-            Err(format!("portal {shown:?} is not host[:port], with an IPv6 address in brackets"))
+            Err(UrlError::Portal(shown))
         }
     }
 }

@@ -1,7 +1,6 @@
 //! CHAP errors.
 
 use super::ChapAlgorithm;
-use crate::login::Fault;
 use crate::pdu::login::LoginStatus;
 use crate::text::grammar::ValueError;
 use crate::text::keys::Key;
@@ -65,17 +64,6 @@ pub enum ChapError {
 }
 
 impl ChapError {
-    /// The category of the failure.
-    #[must_use]
-    pub const fn fault(&self) -> Fault {
-        match self {
-            Self::Missing { .. } | Self::Unexpected { .. } => Fault::PeerBrokeRules,
-            Self::Value { .. } | Self::ResponseLength { .. } => Fault::PeerNonsense,
-            Self::NoAlgorithm { .. } | Self::NoMutual => Fault::NoCommonOption,
-            Self::Denied { .. } | Self::Reflected | Self::SameSecret => Fault::NotAllowed,
-        }
-    }
-
     /// The status with which a target ends the login.
     #[must_use]
     pub const fn status(&self) -> LoginStatus {

@@ -32,7 +32,7 @@ impl ChapIdentity {
     /// Fails if both directions use the same secret.
     pub fn check(&self) -> Result<(), ChapError> {
         match &self.mutual {
-            Some(mutual) if mutual.secret.overlaps(&self.credentials.secret) => Err(ChapError::SameSecret),
+            Some(mutual) if mutual.secret == self.credentials.secret => Err(ChapError::SameSecret),
             _ => Ok(()),
         }
     }
@@ -124,7 +124,7 @@ impl ChapInitiator {
         let denied = || ChapError::Denied { name: name.into() };
         let mutual = self.identity.mutual.as_ref().ok_or_else(denied)?;
         let challenge = challenge_for(&self.random, algorithm);
-        let proved = mutual.secret.verify(algorithm, self.random.identifier, challenge, &response).is_some();
+        let proved = mutual.secret.verify(algorithm, self.random.identifier, challenge, &response);
         if !proved || name != mutual.name {
             return Err(denied());
         }

@@ -39,7 +39,7 @@ impl ChapPolicy {
     /// Fails if an account has the same secret as the target.
     pub fn check(&self) -> Result<(), ChapError> {
         let same = |mutual: &Arc<ChapCredentials>| {
-            self.accounts.iter().any(|account| account.secret.overlaps(&mutual.secret))
+            self.accounts.iter().any(|account| account.secret == mutual.secret)
         };
         if self.mutual.as_ref().is_some_and(same) { Err(ChapError::SameSecret) } else { Ok(()) }
     }
@@ -123,7 +123,7 @@ impl ChapTarget {
         let dummy = ChapSecret::new(Vec::new());
         let secret = account.map_or(&dummy, |account| &account.secret);
         let proved = secret.verify(algorithm, self.random.identifier, challenge, &response);
-        let Some((account, form)) = account.zip(proved) else {
+        let Some(account) = account.filter(|_| proved) else {
             return Err(ChapError::Denied { name: name.into() });
         };
         let mut pairs = Pairs::new();
@@ -133,14 +133,11 @@ impl ChapTarget {
                 return Err(ChapError::Reflected);
             }
             let mutual = self.policy.mutual.as_ref().ok_or(ChapError::NoMutual)?;
-            if mutual.secret.overlaps(&account.secret) {
+            if mutual.secret == account.secret {
                 return Err(ChapError::SameSecret);
             }
             pairs.push(Key::ChapN, mutual.name.as_str());
-            // A secret file can be read as raw bytes or as decoded text. Assume that the initiator reads the
-            // target's secret the same way as its own, and compute our CHAP response to match.
-            let own = mutual.secret.in_form(form);
-            pairs.push(Key::ChapR, hexadecimal(&algorithm.respond(identifier, own, &theirs)));
+            pairs.push(Key::ChapR, hexadecimal(&algorithm.respond(identifier, &mutual.secret, &theirs)));
         }
         self.state = TargetState::Done(account.clone());
         Ok(pairs)

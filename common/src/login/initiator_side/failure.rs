@@ -1,7 +1,6 @@
 //! Login errors on the initiator's side. After any of them, the initiator closes the connection.
 
 use crate::limits::{KEY_VALUE_LEN_MAX, LOGIN_EXCHANGES_MAX};
-use crate::login::Fault;
 use crate::login::chap::ChapError;
 use crate::login::negotiation::NegotiationError;
 use crate::name::Tsih;
@@ -123,28 +122,6 @@ pub enum InitiatorLoginError {
 }
 
 impl InitiatorLoginError {
-    /// The category of the failure.
-    #[must_use]
-    pub const fn fault(&self) -> Fault {
-        match self {
-            Self::Refused { status } => match *status as u16 >> 8 {
-                2 => match status {
-                    LoginStatus::AuthenticationFailure | LoginStatus::AuthorizationFailure => {
-                        Fault::NotAllowed
-                    }
-                    _ => Fault::Local,
-                },
-                _ => Fault::PeerBrokeRules,
-            },
-            Self::Text(_) | Self::RedirectAddress(_) => Fault::PeerNonsense,
-            Self::Negotiation(error) => error.fault(),
-            Self::Chap(error) => error.fault(),
-            Self::TargetNotProved => Fault::NotAllowed,
-            Self::Version { .. } | Self::Method { .. } => Fault::NoCommonOption,
-            _ => Fault::PeerBrokeRules,
-        }
-    }
-
     /// Whether the same login may succeed later without any change on our side (RFC 7143 §11.13.5, class 3).
     #[must_use]
     pub const fn is_temporary(&self) -> bool {

@@ -216,7 +216,6 @@ fn negotiation_fails_if_peer_lacks_a_required_digest() {
     let strict = || target(|offer| offer.data_digest = DigestPolicy::Require);
     let found = error(&mut strict(), Phase::Operational, "DataDigest=None");
     assert!(matches!(found, NegotiationError::NoCommonValue { key: Key::DataDigest, .. }), "{found}");
-    assert_eq!(found.fault(), Fault::NoCommonOption);
     assert!(matches!(strict().finish(), Err(NegotiationError::NoCommonValue { .. })), "no digest was agreed");
     let mut asked = strict();
     asked.begin();

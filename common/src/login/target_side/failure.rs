@@ -3,7 +3,6 @@
 use super::policy::LoginRefusal;
 use super::reply::Header;
 use crate::limits::LOGIN_EXCHANGES_MAX;
-use crate::login::Fault;
 use crate::login::chap::ChapError;
 use crate::login::negotiation::NegotiationError;
 use crate::name::{IscsiName, NameError};
@@ -130,24 +129,6 @@ impl TargetLoginError {
             Self::NoCommonMethod { .. } | Self::AuthenticationSkipped => LoginStatus::AuthenticationFailure,
             Self::NotALoginRequest | Self::AfterTheEnd => LoginStatus::InvalidDuringLogin,
             _ => LoginStatus::InitiatorError,
-        }
-    }
-
-    /// The category of the failure.
-    #[must_use]
-    pub const fn fault(&self) -> Fault {
-        match self {
-            Self::Pdu(_) | Self::Text(_) | Self::InitiatorName(_) | Self::SessionType { .. } => {
-                Fault::PeerNonsense
-            }
-            Self::Negotiation(error) => error.fault(),
-            Self::Chap(error) => error.fault(),
-            Self::Refused { refusal: LoginRefusal::AuthorizationFailure, .. }
-            | Self::TargetName(_)
-            | Self::AuthenticationSkipped => Fault::NotAllowed,
-            Self::Refused { .. } => Fault::Local,
-            Self::Version { .. } | Self::NoCommonMethod { .. } => Fault::NoCommonOption,
-            _ => Fault::PeerBrokeRules,
         }
     }
 }

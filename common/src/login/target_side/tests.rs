@@ -339,7 +339,11 @@ fn default_parameters_apply_if_operational_stage_is_skipped() {
     let offer = Offer { header_digest: DigestPolicy::Require, ..Offer::target() };
     let mut strict = TargetLogin::new(offer.validate().unwrap(), random(1));
     let failure = fail(&mut strict, &Policy::open(), &request(Sec, Some(Full), &names()));
-    assert_eq!(failure.error.fault(), crate::login::Fault::NoCommonOption);
+    let error = failure.error;
+    assert!(
+        matches!(error, TargetLoginError::Negotiation(crate::login::NegotiationError::NoCommonValue { .. })),
+        "{error}"
+    );
 }
 
 #[test]

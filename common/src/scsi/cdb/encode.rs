@@ -19,15 +19,6 @@ pub struct FieldOverflow {
     pub value: u64,
 }
 
-impl Form {
-    /// The shorter of the 10-byte and 16-byte forms that can address `blocks` blocks from `lba`. Every device
-    /// supports the 10-byte form.
-    #[must_use]
-    pub const fn for_extent(lba: u64, blocks: u32) -> Self {
-        if lba <= u32::MAX as u64 && blocks <= u16::MAX as u32 { Self::Ten } else { Self::Sixteen }
-    }
-}
-
 impl Cdb {
     /// The command's row in the opcode table. `None` for a form that does not exist, such as a 6-byte VERIFY.
     #[must_use]

@@ -88,19 +88,6 @@ fn encoding_fails_if_value_does_not_fit_its_cdb_field() {
 }
 
 #[test]
-fn ten_byte_cdb_is_chosen_if_lba_and_count_fit() {
-    for (lba, blocks) in
-        [(0, 1), (u32::MAX.into(), 0xffff), (1 << 32, 1), (0, 0x1_0000), (u64::MAX, u32::MAX)]
-    {
-        let form = Form::for_extent(lba, blocks);
-        let transfer = Transfer { form, lba, blocks, ..ONE_READ };
-        assert!(Cdb::Read(transfer).encode().is_ok());
-        let shorter = Cdb::Read(Transfer { form: Form::Ten, ..transfer }).encode();
-        assert_eq!(shorter.is_ok(), form == Form::Ten);
-    }
-}
-
-#[test]
 fn parse_errors_map_to_sense() {
     assert_eq!(Cdb::parse(&[]).unwrap_err(), CdbError::TooShort(0));
     assert_eq!(Cdb::parse(&[0x28; 9]).unwrap_err(), CdbError::TooShort(9));

@@ -1,7 +1,5 @@
 //! Block Device Characteristics, page B1h (SBC-3 §6.5.2).
 
-use crate::scsi::bytes::{u8_at, u16_at};
-
 /// The Block Device Characteristics page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockCharacteristics {
@@ -29,16 +27,6 @@ impl BlockCharacteristics {
         out[3] = self.after_block_erase << 6 | self.form_factor & 0x0f;
         out
     }
-
-    /// Decodes the page body. `None` if it is truncated.
-    #[must_use]
-    pub fn decode(body: &[u8]) -> Option<Self> {
-        Some(Self {
-            rotation_rate: u16_at(body, 0)?,
-            after_block_erase: u8_at(body, 3)? >> 6,
-            form_factor: u8_at(body, 3)? & 0x0f,
-        })
-    }
 }
 
 #[cfg(test)]
@@ -46,9 +34,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn characteristics_round_trip() {
+    fn fields_have_their_offsets() {
         let value = BlockCharacteristics { rotation_rate: 7200, after_block_erase: 1, form_factor: 2 };
-        assert_eq!(BlockCharacteristics::decode(&value.encode()), Some(value));
-        assert_eq!(BlockCharacteristics::decode(&value.encode()[..3]), None);
+        assert_eq!(value.encode()[..4], [0x1c, 0x20, 0, 0x42]);
     }
 }

@@ -1,7 +1,5 @@
 //! Extended INQUIRY Data, page 86h (SPC-4 §7.8.7).
 
-use crate::scsi::bytes::u8_at;
-
 /// The Extended INQUIRY Data page. Features without a field here are reported as unsupported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExtendedInquiry {
@@ -30,19 +28,6 @@ impl ExtendedInquiry {
         out[9] = self.max_sense_len;
         out
     }
-
-    /// Decodes the page body. `None` if it is truncated.
-    #[must_use]
-    pub fn decode(body: &[u8]) -> Option<Self> {
-        let (attributes, cache) = (u8_at(body, 1)?, u8_at(body, 2)?);
-        Some(Self {
-            simple: attributes & 1 != 0,
-            ordered: attributes & 2 != 0,
-            head_of_queue: attributes & 4 != 0,
-            volatile_cache: cache & 1 != 0,
-            max_sense_len: u8_at(body, 9).unwrap_or(0),
-        })
-    }
 }
 
 #[cfg(test)]
@@ -50,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_round_trips() {
+    fn fields_have_their_offsets() {
         let page = ExtendedInquiry {
             simple: true,
             ordered: false,
@@ -58,7 +43,6 @@ mod tests {
             volatile_cache: true,
             max_sense_len: 252,
         };
-        assert_eq!(ExtendedInquiry::decode(&page.encode()), Some(page));
-        assert_eq!(ExtendedInquiry::decode(&page.encode()[..2]), None);
+        assert_eq!(page.encode()[..10], [0, 5, 1, 0, 0, 0, 0, 0, 0, 252]);
     }
 }

@@ -1,7 +1,5 @@
 //! The Third-party Copy page, which describes the copy manager's capabilities (SPC-4 §7.8.17, SBC-3 §6.5.6).
 
-use crate::scsi::bytes::{u8_at, u16_at, u32_at, u64_at};
-
 /// The contents of the Third-party Copy page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ThirdPartyCopy {
@@ -121,36 +119,6 @@ impl ThirdPartyCopy {
         body[8..12].copy_from_slice(&self.segment_len.to_be_bytes());
         body
     }
-
-    /// Splits a page body into the type and bytes of each descriptor, up to the first truncated one.
-    #[must_use]
-    pub fn descriptors(mut body: &[u8]) -> Vec<(u16, &[u8])> {
-        let mut all = Vec::new();
-        while let (Some(kind), Some(len)) = (u16_at(body, 0), u16_at(body, 2)) {
-            let Some(one) = body.get(4..4 + usize::from(len)) else { break };
-            all.push((kind, one));
-            body = body.get(4 + usize::from(len)..).unwrap_or_default();
-        }
-        all
-    }
-
-    /// Whether a page body lists this operation code and service action as supported.
-    #[must_use]
-    pub fn names(body: &[u8], opcode: u8, service_action: u8) -> bool {
-        let all = Self::descriptors(body);
-        let Some((_, list)) = all.iter().find(|(kind, _)| *kind == kind::SUPPORTED_COMMANDS) else {
-            return false;
-        };
-        let mut rest = list.get(1..1 + usize::from(u8_at(list, 0).unwrap_or(0))).unwrap_or_default();
-        while let (Some(code), Some(count)) = (u8_at(rest, 0), u8_at(rest, 1)) {
-            let actions = rest.get(2..2 + usize::from(count)).unwrap_or_default();
-            if code == opcode && actions.contains(&service_action) {
-                return true;
-            }
-            rest = rest.get(2 + usize::from(count)..).unwrap_or_default();
-        }
-        false
-    }
 }
 
 impl TokenLimits {
@@ -183,28 +151,23 @@ impl TokenLimits {
         body.append(&mut block);
         body
     }
-
-    /// Decodes the Block Device ROD Limits descriptor of a page body, if there is one. The caller supplies
-    /// `block_len`, because the page does not contain the block size.
-    #[must_use]
-    pub fn decode(body: &[u8], block_len: u32) -> Option<Self> {
-        let all = ThirdPartyCopy::descriptors(body);
-        let (_, limits) = all.iter().find(|(kind, _)| *kind == kind::BLOCK_DEVICE_ROD_LIMITS)?;
-        Some(Self {
-            ranges: u16_at(limits, 6)?,
-            max_inactivity: u32_at(limits, 8)?,
-            default_inactivity: u32_at(limits, 12)?,
-            max_transfer: u64_at(limits, 16)?,
-            optimal_transfer: u64_at(limits, 24)?,
-            block_len,
-        })
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::scsi::third_party_copy::ListLimits;
+
+    /// The type and the bytes of each descriptor of a page body.
+    fn descriptors(mut body: &[u8]) -> Vec<(u16, &[u8])> {
+        let mut all = Vec::new();
+        while let [kind_high, kind_low, len_high, len_low, rest @ ..] = body {
+            let (one, rest) = rest.split_at(u16::from_be_bytes([*len_high, *len_low]).into());
+            all.push((u16::from_be_bytes([*kind_high, *kind_low]), one));
+            body = rest;
+        }
+        all
+    }
 
     fn page() -> ThirdPartyCopy {
         ThirdPartyCopy {
@@ -229,8 +192,7 @@ mod tests {
     #[test]
     fn descriptors_have_the_expected_order_and_lengths() {
         let body = page().encode();
-        let found: Vec<_> =
-            ThirdPartyCopy::descriptors(&body).iter().map(|(kind, one)| (*kind, one.len())).collect();
+        let found: Vec<_> = descriptors(&body).iter().map(|(kind, one)| (*kind, one.len())).collect();
         let expected = [
             (0, 0x20),
             (1, 8),
@@ -243,17 +205,14 @@ mod tests {
         ];
         assert_eq!(found, expected);
         assert_eq!(body.len(), expected.iter().map(|(_, len)| 4 + len).sum::<usize>());
-        for end in 0..body.len() {
-            assert!(ThirdPartyCopy::descriptors(&body[..end]).len() < 8);
-        }
     }
 
     #[test]
-    fn commands_and_limits_round_trip() {
+    fn limits_and_commands_have_their_offsets() {
         let body = page().encode();
-        let named = [(0x83, 0), (0x83, 0x10), (0x84, 7)];
-        assert!(named.iter().all(|&(code, action)| ThirdPartyCopy::names(&body, code, action)));
-        assert!(!ThirdPartyCopy::names(&body, 0x83, 0x11) && !ThirdPartyCopy::names(&body, 0x84, 0));
-        assert_eq!(TokenLimits::decode(&body, 512), Some(page().tokens));
+        let all = descriptors(&body);
+        assert_eq!(all[0].1[6..16], [0, 6, 0, 0, 0, 7, 0, 0, 0, 8]);
+        assert_eq!(all[0].1[16..], [9u64.to_be_bytes(), 10u64.to_be_bytes()].concat());
+        assert_eq!(all[1].1, [7, 0x83, 2, 0, 0x10, 0x84, 1, 7]);
     }
 }

@@ -14,7 +14,7 @@ fn text_split_at_any_byte_is_reassembled() {
         let (head, tail) = text.split_at(cut);
         assert_eq!(receiver.push(head, true), Ok(None));
         assert_eq!(receiver.push(tail, false), Ok(Some(whole.clone())), "cut at {cut}");
-        assert!(!receiver.is_partial());
+        assert!(receiver.buffer.is_empty());
     }
 }
 

@@ -95,10 +95,10 @@ fn parse_errors_do_not_reveal_passwords() {
         ("iscsi://iqn.2026-11.org:a:hunter2!@host/t/0", "--chap-user"),
         ("iscsi://host?target_password=hunter2@host/t/0", "not of the form"),
     ] {
-        let error = parse(url).unwrap_err();
+        let error = parse(url).unwrap_err().to_string();
         assert!(error.contains(cause) && !error.contains("hunter2"), "{url}: {error}");
     }
-    assert!(portal("iscsi://me%hunter2@host").unwrap_err().contains("no credentials"));
+    assert!(portal("iscsi://me%hunter2@host").unwrap_err().to_string().contains("no credentials"));
 }
 
 proptest! {
