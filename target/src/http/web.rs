@@ -19,17 +19,20 @@ pub(crate) struct WebListener {
     address: SocketAddr,
 }
 
+/// The listener's address cannot be bound.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot listen on {listen} for the control interface: {source}; choose another with `listen` in [web]"
+)]
+pub(crate) struct BindError {
+    listen: SocketAddr,
+    source: std::io::Error,
+}
+
 impl WebListener {
     /// Binds the listener.
-    ///
-    /// # Errors
-    /// Fails if the address cannot be bound.
-    pub(crate) async fn bind(listen: SocketAddr) -> Result<Self, String> {
-        let failed = |error| {
-            format!(
-                "cannot listen on {listen} for the control interface: {error}; choose another with `listen` in [web]"
-            )
-        };
+    pub(crate) async fn bind(listen: SocketAddr) -> Result<Self, BindError> {
+        let failed = |source| BindError { listen, source };
         let listener = TcpListener::bind(listen).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
         Ok(Self { listener, address })

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use super::error::ImportError;
+
 /// The converted login keys, by their names in `[target.login]`.
 pub(crate) type LoginKeys = BTreeMap<&'static str, Offer>;
 
@@ -45,14 +47,15 @@ pub(super) fn is_key(name: &str) -> bool {
     OPTIONAL.contains(&name) || KEYS.iter().any(|(own, ..)| *own == name)
 }
 
-pub(super) fn set(keys: &mut LoginKeys, name: &str, value: &str) -> Result<(), String> {
+pub(super) fn set(keys: &mut LoginKeys, name: &str, value: &str) -> Result<(), ImportError> {
     match KEYS.iter().find(|(own, ..)| *own == name) {
         Some((_, key, parse)) => {
-            keys.insert(key, parse(value).ok_or_else(|| format!("{value:?} is not a value of {name}"))?);
+            let invalid = || ImportError::LoginValue { key: name.into(), value: value.into() };
+            keys.insert(key, parse(value).ok_or_else(invalid)?);
             Ok(())
         }
         None if is_key(name) => Ok(()),
-        None => Err(format!("the login key {name} is not supported")),
+        None => Err(ImportError::LoginKey(name.into())),
     }
 }
 

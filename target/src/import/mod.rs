@@ -5,6 +5,7 @@
 //! reported together and nothing is written. Images are never opened, since the old target may still be
 //! serving them.
 
+mod error;
 mod lio;
 pub(crate) mod login;
 mod setup;
@@ -12,12 +13,12 @@ pub(crate) mod tgt;
 mod write;
 
 use std::fmt::Display;
-use std::io::Read as _;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use lunkeep_common::config::encoding;
+use lunkeep_common::config::encoding::{self, TextError};
 
+use self::error::ImportError;
 use self::setup::Setup;
 use crate::limits::IMPORT_LEN_MAX;
 
@@ -59,7 +60,7 @@ impl Report {
     }
 
     /// Returns the value, or records the error as a problem.
-    fn keep<T>(&mut self, place: impl Display, result: Result<T, String>) -> Option<T> {
+    fn keep<T>(&mut self, place: impl Display, result: Result<T, impl Display>) -> Option<T> {
         result.map_err(|reason| self.problem(place, reason)).ok()
     }
 }
@@ -104,30 +105,18 @@ fn read(input: &Path, selection: &Selection, report: &mut Report) -> Option<Setu
 }
 
 /// The file's text. Bytes that are not UTF-8 become U+FFFD, which matters only outside comments.
-fn text_of(path: &Path) -> Result<String, String> {
-    let mut bytes = Vec::new();
-    let read =
-        std::fs::File::open(path).and_then(|file| file.take(IMPORT_LEN_MAX + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| error.to_string())? as u64 > IMPORT_LEN_MAX {
-        return Err(format!("it has more than {IMPORT_LEN_MAX} bytes"));
-    }
+fn text_of(path: &Path) -> Result<String, ImportError> {
+    let file = std::fs::File::open(path).map_err(TextError::from)?;
+    let bytes = encoding::read_bytes(file, IMPORT_LEN_MAX)?;
     if bytes.starts_with(&[0x1f, 0x8b]) {
-        return Err("it is compressed; unpack it with gunzip first".into());
+        return Err(ImportError::Compressed);
     }
-    match encoding::decode(&bytes) {
-        Err(_) if !bytes.contains(&0) => Ok(String::from_utf8_lossy(&bytes).into()),
-        Ok(text) if text.contains('\0') => Err("it is not a text file".into()),
-        decoded => decoded,
-    }
+    Ok(encoding::decode_lossy(&bytes)?)
 }
 
 /// Rejects text that contains U+FFFD, which [`text_of`] substitutes for invalid UTF-8.
-fn require_utf8(text: &str) -> Result<(), String> {
-    if text.contains(char::REPLACEMENT_CHARACTER) {
-        Err("it is not UTF-8; save the file as UTF-8".into())
-    } else {
-        Ok(())
-    }
+fn require_utf8(text: &str) -> Result<(), ImportError> {
+    if text.contains(char::REPLACEMENT_CHARACTER) { Err(ImportError::NotUtf8) } else { Ok(()) }
 }
 
 #[cfg(test)]

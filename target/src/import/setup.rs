@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use lunkeep_common::scsi::Lun as WireLun;
 
 use super::Report;
+use super::error::ImportError;
 use super::login::LoginKeys;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::is_rbd;
@@ -62,18 +63,18 @@ pub(super) struct Account {
 }
 
 impl Account {
-    pub(super) fn new(user: &str, secret: &str) -> Result<Self, String> {
+    pub(super) fn new(user: &str, secret: &str) -> Result<Self, ImportError> {
         // Reject a secret that could not be read back unchanged from a secret file.
         if secret.trim().is_empty() || secret.contains(char::is_control) || secret.starts_with('\u{feff}') {
-            return Err(format!("the secret of {user:?} is blank or has a control character"));
+            return Err(ImportError::Secret(user.into()));
         }
         Ok(Self { user: user.into(), secret: secret.into() })
     }
 }
 
-pub(super) fn lun_number(number: u64) -> Result<u16, String> {
+pub(super) fn lun_number(number: u64) -> Result<u16, ImportError> {
     let valid = u16::try_from(number).ok().filter(|number| *number <= WireLun::NUMBER_MAX);
-    valid.ok_or_else(|| format!("LUN {number} is above the highest number, {}", WireLun::NUMBER_MAX))
+    valid.ok_or(ImportError::LunNumber(number))
 }
 
 /// The kind of file found at an image's path.
@@ -83,17 +84,16 @@ pub(super) enum Found {
     Device,
 }
 
-pub(super) fn look_at(path: &Path) -> Result<Found, String> {
-    let name = path.display();
+pub(super) fn look_at(path: &Path) -> Result<Found, ImportError> {
     if !path.is_absolute() {
-        return Err(format!("{name} is relative to a directory that is not known; write the absolute path"));
+        return Err(ImportError::RelativePath(path.into()));
     }
     match path.metadata() {
         Ok(found) if found.is_file() => Ok(Found::File { len: found.len() }),
         Ok(found) if found.file_type().is_block_device() => Ok(Found::Device),
-        Ok(_) => Err(format!("{name} is neither a file nor a block device")),
+        Ok(_) => Err(ImportError::NotStorage(path.into())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Found::Nothing),
-        Err(error) => Err(format!("{name}: {error}")),
+        Err(error) => Err(ImportError::Inaccessible(path.into(), error)),
     }
 }
 

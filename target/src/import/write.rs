@@ -6,6 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use lunkeep_common::config::ConfigError;
 use lunkeep_common::limits::CHAP_SECRET_LEN_MIN;
 use toml_edit::{Array, ArrayOfTables, DocumentMut, InlineTable, Item, Table, Value, value};
 
@@ -16,31 +17,47 @@ use crate::settings::config;
 use crate::settings::lun::{Kind, LunSettings};
 use crate::settings::paths::{absolute, folder_of};
 
+/// Why the output is not written.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StoreError {
+    #[error("it must be a file name in UTF-8")]
+    Name,
+    #[error("it exists already; remove it or choose another name")]
+    Exists,
+    #[error("it would have more than {CONFIG_LEN_MAX} bytes; choose targets with --target")]
+    TooLong,
+    #[error("cannot create {0}: {1}")]
+    Secret(PathBuf, io::Error),
+    #[error("the result would be invalid:\n{0}")]
+    Invalid(#[from] ConfigError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Writes the configuration file `output`, after checking that `serve` can parse it. Overwrites no file, and
 /// leaves none behind on failure.
-pub(super) fn store(setup: &Setup, output: &Path) -> Result<(), String> {
-    let name = output.file_name().and_then(|name| name.to_str()).ok_or("it must be a file name in UTF-8")?;
+pub(super) fn store(setup: &Setup, output: &Path) -> Result<(), StoreError> {
+    let name = output.file_name().and_then(|name| name.to_str()).ok_or(StoreError::Name)?;
     if output.symlink_metadata().is_ok() {
-        return Err("it exists already; remove it or choose another name".into());
+        return Err(StoreError::Exists);
     }
     let (text, secrets) = render(setup, folder_of(output), name);
     if text.len() as u64 > CONFIG_LEN_MAX {
-        return Err(format!("it would have more than {CONFIG_LEN_MAX} bytes; choose targets with --target"));
+        return Err(StoreError::TooLong);
     }
     let folder = folder_of(output);
     let directory = (!secrets.is_empty()).then(|| folder.join(format!("{name}.secrets")));
     if let Some(directory) = &directory {
         let created = DirBuilder::new().mode(0o700).create(directory);
-        created.map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
+        created.map_err(|error| StoreError::Secret(directory.clone(), error))?;
     }
     let stored = (|| {
         for (account, file) in &secrets {
-            let failed = |error| format!("cannot write {}: {error}", file.display());
+            let failed = |error| StoreError::Secret(file.clone(), error);
             create(&folder.join(file), 0o600, &account.secret).map_err(failed)?;
         }
-        config::parse(&output.display().to_string(), &text, folder, &|_| None)
-            .map_err(|error| format!("the result would be invalid:\n{error}"))?;
-        create(output, 0o644, &text).map_err(|error| error.to_string())
+        config::parse(&output.display().to_string(), &text, folder, &|_| None)?;
+        Ok(create(output, 0o644, &text)?)
     })();
     if let (Err(_), Some(directory)) = (&stored, &directory) {
         drop(fs::remove_dir_all(directory));

@@ -7,6 +7,8 @@ use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
+use crate::import::error::ImportError;
+
 /// The JSON members that match no field of the enclosing struct.
 pub(super) type Rest = BTreeMap<String, Value>;
 
@@ -15,9 +17,9 @@ pub(super) type Rest = BTreeMap<String, Value>;
 pub(super) struct Attributes(BTreeMap<String, Value>);
 
 impl Attributes {
-    pub(super) fn number(&self, name: &str, default: i64) -> Result<i64, String> {
+    pub(super) fn number(&self, name: &'static str, default: i64) -> Result<i64, ImportError> {
         let Some(value) = self.0.get(name) else { return Ok(default) };
-        text(value).trim().parse().map_err(|_| format!("the attribute {name} must be a number"))
+        text(value).trim().parse().map_err(|_| ImportError::Attribute(name))
     }
 }
 

@@ -11,6 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use self::file::{Acl, File, Group, Rest, StorageObject, text};
+use super::error::ImportError;
 use super::setup::{Account, Chap, Initiator, Others, Setup, Target, lun_number};
 use super::{Report, Selection, login, require_utf8};
 use crate::settings::lun::LunSettings;
@@ -188,7 +189,7 @@ impl Reader<'_> {
         }
     }
 
-    fn group(&mut self, name: &str, group: &Group, place: &str) -> Result<Target, String> {
+    fn group(&mut self, name: &str, group: &Group, place: &str) -> Result<Target, ImportError> {
         let mut target = Target { name: name.into(), ..Target::default() };
         for lun in &group.luns {
             let converted = self.lun(lun, place);
@@ -244,17 +245,17 @@ impl Reader<'_> {
 
     /// Converts a LIO LUN to its number and settings. The settings are `None` if its storage object cannot be
     /// imported.
-    fn lun(&mut self, lun: &file::Lun, place: &str) -> Result<(u16, Option<LunSettings>), String> {
+    fn lun(&mut self, lun: &file::Lun, place: &str) -> Result<(u16, Option<LunSettings>), ImportError> {
         refuse_unknown(&lun.rest, &["alias"], place, self.report);
         let (number, name) = (lun_number(lun.index)?, &lun.storage_object);
         let object = *self
             .objects
             .get(name)
-            .ok_or_else(|| format!("LUN {number} names {name}, which is not defined"))?;
+            .ok_or_else(|| ImportError::UndefinedObject { lun: number, object: name.clone() })?;
         let own = lun.alua_tg_pt_gp_name.as_deref().unwrap_or("default_tg_pt_gp");
         // 0 and 1 are active/optimized and active/non-optimized.
         if object.alua_tpgs.iter().any(|group| group.name == own && group.alua_access_state > 1) {
-            return Err(format!("LUN {number} is in the ALUA group {own}, which is not active"));
+            return Err(ImportError::InactiveGroup { lun: number, group: own.into() });
         }
         let settings = self.luns.entry(name.clone()).or_insert_with(|| storage::lun(object, self.report));
         Ok((number, settings.clone()))
@@ -267,16 +268,16 @@ impl Reader<'_> {
         (group, target): (&Group, &Target),
         policy: Policy,
         place: &str,
-    ) -> Result<Option<Initiator>, String> {
+    ) -> Result<Option<Initiator>, ImportError> {
         let (mut luns, mut read_only) = (BTreeMap::new(), BTreeSet::new());
         for mapped in &acl.mapped_luns {
             refuse_unknown(&mapped.rest, &["alias", "tag"], place, self.report);
             let seen = lun_number(mapped.index)?;
             if !group.luns.iter().any(|lun| lun.index == mapped.tpg_lun) {
-                return Err(format!("it maps LUN {}, which the portal group does not have", mapped.tpg_lun));
+                return Err(ImportError::UndefinedLun(mapped.tpg_lun));
             }
             if luns.insert(seen, lun_number(mapped.tpg_lun)?).is_some() {
-                return Err(format!("the mapped LUN {seen} is defined twice"));
+                return Err(ImportError::MappedTwice(seen));
             }
             read_only.extend(mapped.write_protect.0.then_some(seen));
         }
@@ -287,12 +288,13 @@ impl Reader<'_> {
         let chap = self.credentials(&acl.rest, "chap_", &["tag", "tcq_depth"], place);
         match self.authentication(chap, policy, place) {
             None if target.others == Others::Deny => Ok(None),
-            None => {
-                Err("without its entry it would be admitted like any other initiator; give it credentials"
-                    .into())
-            }
+            None => Err(ImportError::Unsupported(
+                "without its entry it would be admitted like any other initiator; give it credentials",
+            )),
             Some(chap) if chap.users.is_empty() && !target.chap.users.is_empty() => {
-                Err("it needs no CHAP while initiators without an ACL do; give it credentials".into())
+                Err(ImportError::Unsupported(
+                    "it needs no CHAP while initiators without an ACL do; give it credentials",
+                ))
             }
             Some(chap) => {
                 let name = Some(acl.node_wwn.clone());

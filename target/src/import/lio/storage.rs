@@ -6,6 +6,7 @@ use super::file::StorageObject;
 use super::refuse_unknown;
 use crate::image::Format;
 use crate::import::Report;
+use crate::import::error::ImportError;
 use crate::import::setup::{Found, look_at};
 use crate::settings::identity;
 use crate::settings::lun::{LunSettings, block_size};
@@ -17,24 +18,26 @@ pub(super) fn lun(object: &StorageObject, report: &mut Report) -> Option<LunSett
     report.keep(place, converted)
 }
 
-fn convert(object: &StorageObject, place: &str, report: &mut Report) -> Result<LunSettings, String> {
+fn convert(object: &StorageObject, place: &str, report: &mut Report) -> Result<LunSettings, ImportError> {
     let model = match &*object.plugin {
         "fileio" => "FILEIO",
         "block" => "IBLOCK",
         "ramdisk" => {
-            return Err("its data is in the kernel's memory; copy it to a fileio object first".into());
+            return Err(ImportError::Unsupported(
+                "its data is in the kernel's memory; copy it to a fileio object first",
+            ));
         }
-        _ => return Err("only fileio and block objects can be imported".into()),
+        _ => return Err(ImportError::Unsupported("only fileio and block objects can be imported")),
     };
     refuse_unknown(&object.rest, &["aio", "exclusive", "exists", "buffered_mode"], place, report);
     let attribute = |name, default| object.attributes.number(name, default);
     if attribute("pi_prot_type", 0)? != 0 {
-        return Err("protection information (pi_prot_type) is not supported".into());
+        return Err(ImportError::Unsupported("protection information (pi_prot_type) is not supported"));
     }
     if attribute("emulate_pr", 1)? == 0 {
         report.note(place, "emulate_pr is 0, but Lunkeep always supports reservations");
     }
-    let path = object.dev.as_deref().ok_or("it has no `dev`")?;
+    let path = object.dev.as_deref().ok_or(ImportError::Missing("dev"))?;
     let mut lun = LunSettings {
         format: Some(Format::Raw.into()),
         read_only: object.readonly.0,
@@ -44,16 +47,17 @@ fn convert(object: &StorageObject, place: &str, report: &mut Report) -> Result<L
     // Zero selects the device's own block size.
     let block = attribute("block_size", if is_block { 0 } else { 512 })?;
     if block != 0 {
-        lun.block_size = block_size(&block.to_string()).map_err(|reason| format!("{reason}, not {block}"))?;
+        lun.block_size =
+            block_size(&block.to_string()).map_err(|reason| ImportError::BlockSize(reason, block))?;
     }
     let name = path.display();
     match (look_at(path)?, object.size) {
         (Found::Device, _) => {}
-        (Found::File { .. }, _) if is_block => return Err(format!("{name} is not a block device")),
+        (Found::File { .. }, _) if is_block => return Err(ImportError::NotDevice(path.into())),
         (Found::Nothing, _) if is_block || path.starts_with("/dev") || !folder_of(path).is_dir() => {
-            return Err(format!("{name} does not exist; run the import on the target's host"));
+            return Err(ImportError::Absent(path.into()));
         }
-        (_, None) => return Err("it has no `size`".into()),
+        (_, None) => return Err(ImportError::Missing("size")),
         (Found::Nothing, Some(size)) => {
             report.note(place, format_args!("{name} does not exist, and will be created empty as LIO would"));
             lun.size = Some(size - size % u64::from(lun.block_size.unwrap_or(512)));
@@ -78,12 +82,11 @@ fn convert(object: &StorageObject, place: &str, report: &mut Report) -> Result<L
 
 /// Checks that the file's length matches the configured `size`, in whole blocks. LIO serves `size` bytes
 /// regardless of the file's length.
-fn same_size(path: &Path, len: u64, size: u64, block: u64) -> Result<(), String> {
-    let (name, found) = (path.display(), format!("LIO serves {size} bytes, but the file has {len}"));
+fn same_size(path: &Path, len: u64, size: u64, block: u64) -> Result<(), ImportError> {
     match (len / block).cmp(&(size / block)) {
         std::cmp::Ordering::Equal => Ok(()),
-        std::cmp::Ordering::Less => Err(format!("{found}; extend it with `truncate -s {size} {name}`")),
-        std::cmp::Ordering::Greater => Err(format!("{found}; set `size` to {len} to serve all of {name}")),
+        std::cmp::Ordering::Less => Err(ImportError::ShortFile { path: path.into(), size, len }),
+        std::cmp::Ordering::Greater => Err(ImportError::LongFile { path: path.into(), size, len }),
     }
 }
 

@@ -68,7 +68,8 @@ impl Host {
     }
 
     fn store(&self, setup: &Setup) -> Result<(), String> {
-        write::store(setup, &tempfile::tempdir_in(self.0.path()).unwrap().path().join("lab.toml"))
+        let directory = tempfile::tempdir_in(self.0.path()).unwrap();
+        write::store(setup, &directory.path().join("lab.toml")).map_err(|error| error.to_string())
     }
 }
 

@@ -5,15 +5,15 @@
 
 use std::process::{Command, Stdio};
 
+use crate::import::error::ImportError;
+
 /// The block size and parameters that `tgt-admin` gives the LUN of `device`. The optimal lengths are left out.
-pub(super) fn parameters(device: &str) -> Result<Vec<(&'static str, String)>, String> {
+pub(super) fn parameters(device: &str) -> Result<Vec<(&'static str, String)>, ImportError> {
     let output = |program, options: &[&str]| {
         let output = Command::new(program).args(options).arg(device).stdin(Stdio::null()).output();
         output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
     };
-    let inquiry = output("sg_inq", &[]).map_err(|error| {
-        format!("`direct-store` needs sg_inq, as in tgt-admin: {error}; install sg3-utils")
-    })?;
+    let inquiry = output("sg_inq", &[]).map_err(ImportError::NoInquiry)?;
     Ok(parse(&inquiry, &output("sg_readcap", &["-16"]).unwrap_or_default()))
 }
 

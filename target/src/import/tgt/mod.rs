@@ -16,6 +16,7 @@ use ipnet::IpNet;
 use self::stores::Stores;
 use self::syntax::{Block, Setting};
 use self::table::Kind;
+use super::error::ImportError;
 use super::setup::{Account, Chap, Initiator, Others, Setup, Target};
 use super::{Report, Selection};
 
@@ -135,8 +136,8 @@ impl Reader<'_> {
 
     fn controller_tid(&mut self, block: &Block) -> Option<u32> {
         let line = single(block, "controller_tid", self.report)?;
-        let tid = positive(&line.value)
-            .ok_or("`controller_tid` must be a number from 1, without leading zeros".into());
+        let tid =
+            positive(&line.value).ok_or("`controller_tid` must be a number from 1, without leading zeros");
         self.report.keep(&line.place, tid)
     }
 
@@ -218,7 +219,7 @@ impl Reader<'_> {
             [_, Some("PLEASE_CORRECT_THE_PASSWORD")] => {
                 Err("this is the placeholder of `tgt-admin --dump`; write the real secret".into())
             }
-            [Some(user), Some(secret)] => Account::new(user, secret),
+            [Some(user), Some(secret)] => Account::new(user, secret).map_err(|error| error.to_string()),
             [_, _] => Err(
                 "the shell of tgt-admin changes this name or secret; write the plain text in single quotes"
                     .into(),
@@ -253,10 +254,10 @@ fn shell_word(word: &str) -> Option<&str> {
 
 /// Converts an `initiator-address` value to an address or network. Fails for values that tgt accepts but
 /// never matches with an initiator.
-fn network(text: &str) -> Result<String, String> {
+fn network(text: &str) -> Result<String, ImportError> {
     let plain = text.replace(['[', ']'], "");
-    let unmatched = |advice: &dyn std::fmt::Display| {
-        Err(format!("{text:?} matches no initiator in tgt; remove it, or write {advice}"))
+    let unmatched = |advice: &dyn Display| {
+        Err(ImportError::Unmatched { address: text.into(), advice: advice.to_string() })
     };
     if let Ok(address) = plain.parse::<IpAddr>() {
         let canonical = address.to_canonical();

@@ -8,6 +8,7 @@ use super::table::{self, Kind, Refusal, ignored, number};
 use crate::device::DeviceType;
 use crate::image::Format;
 use crate::import::login::{self, Offer};
+use crate::settings::error::SettingError;
 use crate::settings::identity::TgtIdentity;
 use crate::settings::io::Cache;
 use crate::settings::login::LoginKeys;
@@ -116,9 +117,10 @@ impl Parameters {
     }
 
     /// The LUN's settings with `identity` applied.
-    pub(crate) fn complete(&self) -> Result<LunSettings, String> {
+    pub(crate) fn complete(&self) -> Result<LunSettings, SettingError> {
         let mut settings = self.settings.clone();
-        self.identity.apply(&mut settings).map(|()| settings)
+        self.identity.apply(&mut settings)?;
+        Ok(settings)
     }
 }
 
@@ -159,9 +161,9 @@ pub(crate) fn login_key(keys: &mut login::LoginKeys, name: &str, value: &str) ->
         None => value.into(),
     };
     let mut new = login::LoginKeys::new();
-    login::set(&mut new, name, &value).map_err(Refusal::Invalid)?;
-    let offer = serde_json::from_value::<LoginKeys>(login_object(&new)).map_err(|error| error.to_string());
-    if offer.and_then(|offer| offer.check()).is_err() {
+    login::set(&mut new, name, &value).map_err(|error| Refusal::Invalid(error.to_string()))?;
+    let offer = serde_json::from_value::<LoginKeys>(login_object(&new));
+    if !offer.is_ok_and(|offer| offer.check().is_ok()) {
         return Ok(Some(ignored(name, &format!("Lunkeep cannot offer {value}"))));
     }
     keys.extend(new);

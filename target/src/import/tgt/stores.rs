@@ -8,6 +8,7 @@ use super::syntax::{Block, Setting};
 use super::table;
 use super::{IGNORED, direct, ignore, positive, single, take};
 use crate::import::Report;
+use crate::import::error::ImportError;
 use crate::import::setup::{Found, look_at, lun_number};
 use crate::settings::lun::LunSettings;
 
@@ -108,9 +109,7 @@ impl Stores<'_> {
         let number = positive(&line.value).map(u64::from);
         self.report.keep(
             &line.place,
-            number.ok_or(
-                "`lun` must be a number from 1, without leading zeros; LUN 0 is tgt's controller".into(),
-            ),
+            number.ok_or("`lun` must be a number from 1, without leading zeros; LUN 0 is tgt's controller"),
         )
     }
 
@@ -130,7 +129,7 @@ impl Stores<'_> {
         store: &Block,
         number: u16,
         is_direct: bool,
-    ) -> Result<LunSettings, String> {
+    ) -> Result<LunSettings, ImportError> {
         for line in store.options.iter().filter(|line| !is_option(&line.key) && line.key != "block-size") {
             ignore(self.report, line);
         }
@@ -139,10 +138,7 @@ impl Stores<'_> {
         }
         let is_rbd = self.value(store, "bs-type").as_deref() == Some("rbd");
         if !is_rbd && matches!(look_at(Path::new(path))?, Found::Nothing) {
-            return Err(format!(
-                "{path} does not exist, so tgt-admin skips it and renumbers the following LUNs. Remove it, or run the \
-                 import on the target's host"
-            ));
+            return Err(ImportError::SkippedStore(path.into()));
         }
         let of_device = if is_direct { direct::parameters(path)? } else { Vec::new() };
         let line =
@@ -165,7 +161,7 @@ impl Stores<'_> {
         match self.value(store, "write-cache").as_deref() {
             None | Some("on") => {}
             Some("off") => lun.settings.write_through = true,
-            Some(_) => return Err("`write-cache` must be on or off".into()),
+            Some(_) => return Err(ImportError::Unsupported("`write-cache` must be on or off")),
         }
         self.parameters(store, &of_device, number, &mut lun);
         let mut lun = lun.complete()?;
@@ -175,14 +171,14 @@ impl Stores<'_> {
         Ok(lun)
     }
 
-    fn rbd(&mut self, path: &str, store: &Block, lun: &mut LunSettings) -> Result<(), String> {
+    fn rbd(&mut self, path: &str, store: &Block, lun: &mut LunSettings) -> Result<(), ImportError> {
         if !self.target.all("bs-type").any(|line| line.value == "rbd") {
-            return Err(
-                "tgt-admin skips it unless the target has `bs-type rbd` too; add that or remove it".into()
-            );
+            return Err(ImportError::Unsupported(
+                "tgt-admin skips it unless the target has `bs-type rbd` too; add that or remove it",
+            ));
         }
         if path.contains('@') {
-            return Err("an RBD snapshot cannot be served; clone it first".into());
+            return Err(ImportError::Unsupported("an RBD snapshot cannot be served; clone it first"));
         }
         lun.path = format!("rbd:{}{path}", if path.contains('/') { "" } else { "rbd/" }).into();
         // Write-through does not apply, since an RBD LUN has no cache.
@@ -200,11 +196,11 @@ impl Stores<'_> {
             match option.split_once('=') {
                 Some(("conf", value)) => keys.insert("ceph_conf", value.into()),
                 Some(("id", value)) => keys.insert("ceph_id", value.into()),
-                _ => return Err("of `bsopts`, only conf and id are supported".into()),
+                _ => return Err(ImportError::Unsupported("of `bsopts`, only conf and id are supported")),
             };
         }
         if *self.ceph.get_or_insert_with(|| keys.clone()) != keys {
-            return Err("all RBD stores of a server must have the same `bsopts`".into());
+            return Err(ImportError::Unsupported("all RBD stores of a server must have the same `bsopts`"));
         }
         Ok(())
     }

@@ -59,7 +59,8 @@ impl Lexer {
             let failed = |reason| (place.clone(), reason);
             // Concatenated files can have a byte order mark in the middle.
             let line = line.trim_start_matches('\u{feff}');
-            let line = without_c_comment(line, &place, &mut comment).map_err(failed)?;
+            let line =
+                without_c_comment(line, &place, &mut comment).map_err(|reason| failed(reason.into()))?;
             let end = line.match_indices('#').map(|(at, _)| at).find(|at| !line[..*at].ends_with('\\'));
             let line = line[..end.unwrap_or(line.len())].trim_start();
             if let Some(start) = line.strip_suffix('\\').filter(|start| !start.ends_with('\\')) {
@@ -67,7 +68,7 @@ impl Lexer {
                 continue;
             }
             let line = (std::mem::take(&mut continued) + line).trim().to_owned();
-            require_utf8(&line).map_err(failed)?;
+            require_utf8(&line).map_err(|error| failed(error.to_string()))?;
             let (word, rest) = line.split_once(char::is_whitespace).unwrap_or((&line, ""));
             match &*word.to_ascii_lowercase() {
                 "" => {}
@@ -91,8 +92,9 @@ impl Lexer {
         if !self.files.insert(path.into()) {
             return Ok(());
         }
-        let failed = |reason| (place.to_owned(), format!("cannot include {}: {reason}", path.display()));
-        let text = text_of(path).map_err(failed)?;
+        let failed =
+            |reason: String| (place.to_owned(), format!("cannot include {}: {reason}", path.display()));
+        let text = text_of(path).map_err(|error| failed(error.to_string()))?;
         self.bytes += text.len() as u64;
         if depth > IMPORT_DEPTH_MAX || self.bytes > IMPORT_LEN_MAX {
             return Err(failed("the included files are too large or nested too deeply".into()));
@@ -103,7 +105,7 @@ impl Lexer {
 
 /// Strips C-style comments from `line`. `open` holds the place where an unfinished comment began. A
 /// multi-line comment must begin at the start of a line.
-fn without_c_comment(line: &str, place: &str, open: &mut Option<String>) -> Result<String, String> {
+fn without_c_comment(line: &str, place: &str, open: &mut Option<String>) -> Result<String, &'static str> {
     let within = line.split_once("/*").and_then(|(before, rest)| Some((before, rest.rsplit_once("*/")?.1)));
     let rest = match (within, line.rsplit_once("*/")) {
         (Some((before, after)), _) => [before.trim_end(), after.trim_start()].concat(),
