@@ -11,11 +11,11 @@ use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use tokio::sync::oneshot;
 
 use crate::image::{self, MemoryFile, raw};
-use crate::server::config::{LunConfig, ReservationConfig, ServerConfig, UnitConfig};
+use crate::server::config::{LunConfig, PortalConfig, ReservationConfig, ServerConfig, UnitConfig};
 use crate::server::{Server, ServerHandle};
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
-use crate::settings::spec::{Control, PortalSpec};
+use crate::settings::spec::Control;
 use crate::store::known_disks::KnownDisks;
 use crate::store::{MemoryParameters, Naa};
 use crate::volume::lun::Prepared;
@@ -144,7 +144,7 @@ fn prepare(name: Option<IscsiName>, lun: Option<LunSettings>) -> io::Result<(Ser
         ..TargetSpec::default()
     };
     let spec = ServeSpec {
-        portals: vec![PortalSpec { listen, announce: None, group: PortalGroupTag(1) }],
+        portals: vec![PortalConfig { listen, announce: None, group: PortalGroupTag(1) }],
         default_portals: false,
         targets: vec![target],
         control: Control::Absent,

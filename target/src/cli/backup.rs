@@ -9,32 +9,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use clap::{ArgGroup, Args, Parser, Subcommand};
-use hyper::Method;
+use clap::{ArgGroup, Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use lunkeep_common::config::size;
+use lunkeep_common::text::shell;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::IgnoredAny;
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 
 use super::ctl::Place;
 use super::ctl::client::{Client, Failure};
 use super::{Exit, output};
-use crate::image::advice::shell;
 use crate::settings::spec::parse_listen;
 use crate::volume::backup::create::{self, Created, disk_usage};
 use crate::volume::backup::directory::{Directory, Purpose};
-use crate::volume::backup::error::BackupError;
-use crate::volume::backup::model::{BackupReleased, BackupRequest};
+use crate::volume::backup::model::BackupReleased;
 use crate::volume::backup::prune::{self, Choice};
 use crate::volume::backup::restore::{self, Fencing, Options};
 use crate::volume::backup::{Observer, verify};
 
 /// Back up the LUNs of a running server, and restore them
-#[derive(Debug, Parser)]
+#[derive(Debug, Args)]
 #[command(
-    name = "backup",
     after_help = "See docs/operating/backup.md.\n\nExit codes: 0 success, 1 refused, failed or damaged, 2 invalid command line, 4 cannot connect to the control socket."
 )]
 pub(super) struct BackupArgs {
@@ -127,12 +124,6 @@ struct RestoreArgs {
     force: bool,
 }
 
-impl From<BackupError> for Failure {
-    fn from(error: BackupError) -> Self {
-        Self::Refused(error.to_string())
-    }
-}
-
 /// The output of one command.
 struct Console {
     json: bool,
@@ -194,12 +185,8 @@ pub(super) fn run(BackupArgs { json, command }: &BackupArgs) -> Exit {
     };
     console.bar.finish_and_clear();
     match done {
-        Ok(()) if output::is_lost() => Exit::Failure,
         Ok(()) => Exit::Success,
-        Err(failure) => {
-            output::error(&failure);
-            failure.exit()
-        }
+        Err(failure) => failure.exit().with_error(failure),
     }
 }
 
@@ -209,25 +196,20 @@ fn time(seconds: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(LAST))).to_string()
 }
 
-fn post<A: DeserializeOwned>(client: &Client, path: &str, request: &BackupRequest) -> Result<A, Failure> {
-    let body = serde_json::to_vec(request).map_err(Failure::invalid_response)?;
-    serde_json::from_slice(&client.ask(Method::POST, path, body)?).map_err(Failure::invalid_response)
-}
-
 fn create(args: &CreateArgs, console: &Console, observer: Observer<'_>) -> Result<(), Failure> {
-    let client = Client::new(args.place.socket().map_err(Failure::Usage)?);
+    let client = Client::new(args.place.socket()?);
     // Check that the server is running before creating the backup directory.
-    client.ask(Method::GET, "/v1/connections", Vec::new())?;
+    client.get::<IgnoredAny>("/v1/connections")?;
     let mut directory = Directory::open(&args.dir, Purpose::Add)?;
     let _ = observer("Taking snapshots", 0, 1);
     let frozen =
-        post(&client, "/v1/backups/freeze", &create::request(&directory, &args.only, &args.exclude)?)?;
+        client.post("/v1/backups/freeze", &create::request(&directory, &args.only, &args.exclude)?)?;
     let created = create::create(&mut directory, frozen, args.full, observer);
     // Release the snapshots that are no longer needed: the new ones if the backup failed, otherwise the old
     // ones.
     let _ = observer("Merging snapshots", 0, 1);
     let request = create::request(&directory, &args.only, &args.exclude).map_err(Failure::from);
-    let notes = match request.and_then(|request| post(&client, "/v1/backups/release", &request)) {
+    let notes = match request.and_then(|request| client.post("/v1/backups/release", &request)) {
         Ok(BackupReleased { notes }) => notes,
         Err(error) => vec![format!("a snapshot stays until the next backup deletes it: {error}")],
     };

@@ -15,7 +15,7 @@ use crate::settings::{config, portal_addresses};
 
 /// The arguments of `generate`.
 #[derive(Debug, Args)]
-pub struct GenerateArgs {
+pub(super) struct GenerateArgs {
     #[command(subcommand)]
     what: Artifact,
 }
@@ -41,15 +41,13 @@ enum Artifact {
 
 /// Runs `generate`.
 #[must_use]
-pub fn run(args: &GenerateArgs) -> Exit {
+pub(super) fn run(args: &GenerateArgs) -> Exit {
     match &args.what {
-        Artifact::Man { folder } => match pages(folder) {
-            Ok(()) => Exit::Success,
-            Err(error) => {
-                output::error(format_args!("{}: {error}", folder.display()));
-                Exit::Failure
+        Artifact::Man { folder } => {
+            if let Err(error) = pages(folder) {
+                return Exit::Failure.with_error(format_args!("{}: {error}", folder.display()));
             }
-        },
+        }
         Artifact::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut super::command(), "lunkeep-target", &mut text);
@@ -57,25 +55,18 @@ pub fn run(args: &GenerateArgs) -> Exit {
             // subcommand would match.
             let text = String::from_utf8_lossy(&text).replace("lunkeep__subcmd__target", "lunkeep__target");
             output::line(text.trim_end());
-            Exit::Success
         }
-        Artifact::Explicit { file } => match explicit(file) {
-            Ok(text) => {
-                output::line(text.trim_end());
-                Exit::Success
+        Artifact::Explicit { file } => match config::read(file)
+            .map(|text| explicit::configuration(&text, portal_addresses::has_ipv6()))
+        {
+            Ok(Ok(text)) => output::line(text.trim_end()),
+            Ok(Err(error)) => {
+                return Exit::Failure.with_error(format_args!("{}: {}", file.display(), error.message()));
             }
-            Err(error) => {
-                output::error(error);
-                Exit::Failure
-            }
+            Err(error) => return Exit::Failure.with_error(error),
         },
     }
-}
-
-fn explicit(file: &Path) -> Result<String, String> {
-    let text = config::read(file).map_err(|error| error.to_string())?;
-    explicit::configuration(&text, portal_addresses::has_ipv6())
-        .map_err(|error| format!("{}: {}", file.display(), error.message()))
+    Exit::Success
 }
 
 fn pages(folder: &Path) -> io::Result<()> {

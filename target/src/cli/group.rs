@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Subcommand};
 
 use super::ceph_flags::CephFlags;
 use super::{Exit, output};
@@ -10,8 +10,7 @@ use crate::manager::gateway::config_store::ConfigStore;
 
 /// Repair the shared configuration of a gateway group. For normal changes through a running gateway, use
 /// `ctl group`
-#[derive(Debug, Parser)]
-#[command(name = "group")]
+#[derive(Debug, Args)]
 pub(super) struct GroupArgs {
     #[command(subcommand)]
     command: Command,
@@ -39,18 +38,12 @@ enum Command {
 
 pub(super) fn run(GroupArgs { command }: &GroupArgs) -> Exit {
     let Command::Restore { file, allow_short_secrets, force, json, ceph } = command;
-    let say = |version: u64| {
-        if *json {
-            return output::json(&serde_json::json!({ "version": version }));
+    match ConfigStore::restore(file, &ceph.config(), *allow_short_secrets, *force) {
+        Ok(version) if *json => output::line(format_args!("{:#}", serde_json::json!({ "version": version }))),
+        Ok(version) => {
+            output::line(format_args!("stored as version {version}; running gateways apply it now"))
         }
-        output::line(format!("stored as version {version}; running gateways apply it now"));
-        Ok(())
-    };
-    match ConfigStore::restore(file, &ceph.config(), *allow_short_secrets, *force).and_then(say) {
-        Ok(()) => Exit::Success,
-        Err(error) => {
-            output::error_lines(error);
-            Exit::Failure
-        }
+        Err(error) => return Exit::Failure.with_error_lines(error),
     }
+    Exit::Success
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::Parser;
+use clap::Args;
 use lunkeep_common::text::escape;
 
 use super::{Exit, output};
@@ -11,8 +11,7 @@ use crate::import::{Selection, import};
 use crate::settings::spec::parse_listen;
 
 /// Convert targetcli's saveconfig.json or tgt's targets.conf into a configuration file.
-#[derive(Debug, Parser)]
-#[command(name = "import")]
+#[derive(Debug, Args)]
 pub(super) struct ImportArgs {
     /// The saveconfig.json or targets.conf
     file: PathBuf,

@@ -11,50 +11,47 @@ use lunkeep_common::text::escape;
 
 /// Whether writing to standard output has failed, other than by a closed pipe.
 #[must_use]
-pub fn is_lost() -> bool {
+pub(super) fn is_lost() -> bool {
     lunkeep_console::stdout_failed()
 }
 
 /// Prints `text` and a newline to standard output immediately. Newlines in `text` are not escaped.
-pub fn line(text: impl Display) {
+pub(super) fn line(text: impl Display) {
     lunkeep_console::stdout(&text.to_string());
 }
 
 /// Prints `text` as exactly one line to standard output.
-pub(crate) fn row(text: impl Display) {
+pub(super) fn row(text: impl Display) {
     line(escape(text));
 }
 
 /// Prints `text`, after clearing the screen if standard output is a terminal. Newlines are not escaped.
-pub fn screen(text: impl Display) {
+pub(super) fn screen(text: impl Display) {
     lunkeep_console::screen(&text.to_string());
 }
 
 /// Prints `document` as JSON to standard output.
-///
-/// # Errors
-/// Fails if it cannot be serialized.
-pub fn json(document: &impl serde::Serialize) -> Result<(), String> {
-    line(serde_json::to_string_pretty(document).map_err(|e| e.to_string())?);
+pub(super) fn json(document: &impl serde::Serialize) -> serde_json::Result<()> {
+    line(serde_json::to_string_pretty(document)?);
     Ok(())
 }
 
 /// Prints `error: text` as one line to standard error.
-pub fn error(text: impl Display) {
+pub(super) fn error(text: impl Display) {
     error_lines(escape(text));
 }
 
 /// Like [`error`], but does not escape newlines.
-pub fn error_lines(text: impl Display) {
+pub(super) fn error_lines(text: impl Display) {
     lunkeep_console::stderr(&format!("error: {text}"));
 }
 
 /// Prints `program: text` as one line to standard error.
-pub(crate) fn named(program: &str, text: impl Display) {
+pub(super) fn named(program: &str, text: impl Display) {
     lunkeep_console::stderr(&format!("{program}: {}", escape(text)));
 }
 
 /// Prints `note: text` as one line to standard error.
-pub fn note(text: impl Display) {
+pub(super) fn note(text: impl Display) {
     lunkeep_console::stderr(&format!("note: {}", escape(text)));
 }

@@ -110,12 +110,11 @@ fn windows_secret_files_are_decoded() {
 fn initiator_accepts_same_chap_urls_as_libiscsi() {
     let folder = Folder::new();
     let target = serve_with_chap(&folder, |secret| format!("\u{feff}{secret}\n").into());
-    target.wait_for_log("save it as UTF-8");
     let has_libiscsi = foreign::available_for("libiscsi", &["iscsi-inq"]);
     let marked = [SECRET, OWN_SECRET].map(|secret| format!("\u{feff}{secret}"));
     for (secret, own, is_right) in [
         (SECRET, OWN_SECRET, true),
-        (&marked[0], &marked[1], true),
+        (&marked[0], &marked[1], false),
         ("another-secret", OWN_SECRET, false),
         (SECRET, "another-secret", false),
     ] {

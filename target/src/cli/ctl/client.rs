@@ -9,13 +9,17 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 
 use crate::cli::Exit;
 use crate::limits::CONTROL_ANSWER_LEN_MAX;
 use crate::manager::refusal::Body;
 use crate::settings::control_socket::Reachable;
+use crate::settings::error::SettingError;
 use crate::tasks;
+use crate::volume::backup::error::BackupError;
 
 /// Why a `ctl` command failed.
 #[derive(Debug, thiserror::Error)]
@@ -25,12 +29,7 @@ pub(in crate::cli) enum Failure {
     Usage(String),
     /// No server is listening.
     #[error("cannot connect to the server at {}: {source}. Check that it is running; `serve` prints its control socket at startup", path.display())]
-    Unreachable {
-        /// The socket.
-        path: PathBuf,
-        /// The OS error.
-        source: io::Error,
-    },
+    Unreachable { path: PathBuf, source: io::Error },
     /// The socket belongs to another user.
     #[error(
         "{}: Permission denied. Only root and the user who runs the server can use the control socket; try sudo",
@@ -39,12 +38,7 @@ pub(in crate::cli) enum Failure {
     Forbidden(PathBuf),
     /// A local file of this command could not be written.
     #[error("{}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The OS error.
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
     /// The server refused, or failed.
     #[error("{0}")]
     Refused(String),
@@ -57,6 +51,12 @@ pub(in crate::cli) enum Failure {
     /// The response is malformed.
     #[error("invalid response from the server: {0}")]
     MalformedResponse(String),
+    #[error("invalid response from the server: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Setting(#[from] SettingError),
+    #[error(transparent)]
+    Backup(#[from] BackupError),
 }
 
 impl Failure {
@@ -66,13 +66,9 @@ impl Failure {
 
     pub(in crate::cli) const fn exit(&self) -> Exit {
         match self {
-            Self::Usage(_) => Exit::Usage,
+            Self::Usage(_) | Self::Setting(_) => Exit::Usage,
             Self::Unreachable { .. } => Exit::Unreachable,
-            Self::Forbidden(_)
-            | Self::File { .. }
-            | Self::Refused(_)
-            | Self::Cut { .. }
-            | Self::MalformedResponse(_) => Exit::Failure,
+            _ => Exit::Failure,
         }
     }
 
@@ -93,11 +89,23 @@ impl Client {
         Self { socket }
     }
 
-    /// Sends a request and returns the response body.
-    ///
-    /// # Errors
-    /// Fails if the server is unreachable, or its response is missing, malformed or an error.
-    pub(in crate::cli) fn ask(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes, Failure> {
+    pub(in crate::cli) fn get<A: DeserializeOwned>(&self, path: &str) -> Result<A, Failure> {
+        self.ask(Method::GET, path, Vec::new())
+    }
+
+    pub(in crate::cli) fn post<A: DeserializeOwned>(
+        &self,
+        path: &str,
+        request: &impl Serialize,
+    ) -> Result<A, Failure> {
+        self.ask(Method::POST, path, serde_json::to_vec(request)?)
+    }
+
+    fn ask<A: DeserializeOwned>(&self, method: Method, path: &str, body: Vec<u8>) -> Result<A, Failure> {
+        Ok(serde_json::from_slice(&self.exchange(method, path, body)?)?)
+    }
+
+    fn exchange(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes, Failure> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|source| self.unreachable(source))?;
         runtime.block_on(self.converse(method, path, body))

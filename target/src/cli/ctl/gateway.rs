@@ -48,6 +48,5 @@ fn show(Gateways { gateways }: &Gateways) -> String {
         let state = format!("{}{}", if *up { "up" } else { "down" }, if *drained { ",drained" } else { "" });
         [name.clone(), state, portal_group.to_string(), list(portals), list(luns)]
     };
-    let headings = ["GATEWAY", "STATE", "GROUP", "PORTALS", "LUNS"].map(String::from);
-    table::aligned(&[headings].into_iter().chain(gateways.iter().map(row)).collect::<Vec<_>>()).join("\n")
+    table::aligned(["GATEWAY", "STATE", "GROUP", "PORTALS", "LUNS"], gateways.iter().map(row))
 }

@@ -29,8 +29,8 @@ pub(super) fn luns(LunList { luns, golden_images }: &LunList) -> String {
             lun.path.display().to_string(),
         ]
     };
-    let headings = ["LUN", "STATE", "SIZE", "USED", "SNAPSHOTS", "IMAGE"].map(String::from);
-    let mut lines = aligned(&[headings].into_iter().chain(luns.iter().map(row)).collect::<Vec<_>>());
+    let headings = ["LUN", "STATE", "SIZE", "USED", "SNAPSHOTS", "IMAGE"];
+    let mut lines = vec![aligned(headings, luns.iter().map(row))];
     for golden in golden_images {
         lines.extend([String::new(), format!("Clones of {}:", golden.path.display())]);
         lines.extend(golden.clones.iter().map(|clone| format!("  {clone}")));
@@ -43,6 +43,5 @@ pub(super) fn targets(TargetList { targets }: &TargetList) -> String {
         let (size, used) = (size::display(*size), size::display(*disk_usage));
         [name.clone(), luns.to_string(), size, used, sessions.to_string(), alias.clone().unwrap_or_default()]
     };
-    let headings = ["TARGET", "LUNS", "SIZE", "USED", "SESSIONS", "ALIAS"].map(String::from);
-    aligned(&[headings].into_iter().chain(targets.iter().map(row)).collect::<Vec<_>>()).join("\n")
+    aligned(["TARGET", "LUNS", "SIZE", "USED", "SESSIONS", "ALIAS"], targets.iter().map(row))
 }

@@ -4,7 +4,6 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
-use hyper::Method;
 use lunkeep_common::config::size::NewSize;
 use lunkeep_common::name::IscsiName;
 use serde_json::{Map, Value};
@@ -58,6 +57,26 @@ pub(super) enum Command {
     Insert(InsertArgs),
 }
 
+#[derive(Debug, Args)]
+struct PlaceArgs {
+    /// The target; optional if only one is served
+    #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
+    target: Option<IscsiName>,
+    /// LUN number [default: the lowest free number at which no logged-in initiator has seen a different disk]
+    #[arg(long, value_name = "N")]
+    number: Option<u16>,
+    /// Reuse the LUN number even if a logged-in initiator has seen a different disk at that number
+    #[arg(long)]
+    force: bool,
+}
+
+impl PlaceArgs {
+    fn request(&self, lun: NewLun) -> AddLun {
+        let target = self.target.as_ref().map(ToString::to_string);
+        AddLun { target, force: self.force, lun: NewLun { number: self.number, ..lun } }
+    }
+}
+
 /// Add a LUN. Initiators that are logged in see it immediately
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("what").args(["disk", "same_as"]).required(true))]
@@ -68,15 +87,8 @@ pub(super) struct AddArgs {
     /// Share an existing LUN of another target
     #[arg(long, value_name = "TARGET/NUMBER")]
     same_as: Option<LunAddress>,
-    /// The target; optional if only one is served
-    #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
-    target: Option<IscsiName>,
-    /// LUN number [default: the lowest free number at which no logged-in initiator has seen a different disk]
-    #[arg(long, value_name = "N")]
-    number: Option<u16>,
-    /// Reuse the LUN number even if a logged-in initiator has seen a different disk at that number
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    place: PlaceArgs,
 }
 
 /// Create an image from a golden image and serve it as a new LUN. A VHDX or VHD clone of the same format is a differencing disk
@@ -94,15 +106,8 @@ pub(super) struct CloneArgs {
     /// Format of the golden image [default: detected from name and content]
     #[arg(long, value_name = "FORMAT")]
     from_format: Option<DiskFormat>,
-    /// The target; optional if only one is served
-    #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
-    target: Option<IscsiName>,
-    /// LUN number [default: the lowest free number at which no logged-in initiator has seen a different disk]
-    #[arg(long, value_name = "N")]
-    number: Option<u16>,
-    /// Reuse the LUN number even if a logged-in initiator has seen a different disk at that number
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    place: PlaceArgs,
 }
 
 impl CloneArgs {
@@ -137,20 +142,20 @@ impl CloneArgs {
     }
 
     fn run(&self, context: &CtlContext) -> Result<(), Failure> {
-        let (mut disk, mut target) = (self.disk()?, self.target.as_ref().map(ToString::to_string));
+        let mut disk = self.disk()?;
+        let mut origin_target = None;
         let mut taken = None;
         if let Some(origin) = self.origin() {
             context.once()?;
             let (own, lun) = find(context, origin)?
                 .ok_or_else(|| Failure::Refused(format!("there is no LUN {origin}")))?;
-            target.get_or_insert(own.clone());
+            origin_target = Some(own.clone());
             disk.from_format = disk.from_format.or(lun.format.parse().ok());
             // The blocks of a CD-ROM are not those of its image.
             if Some(lun.block_size) != DeviceType::Cd.logical_block() {
                 disk.block_size.get_or_insert(lun.block_size);
             }
-            let listed: LunList =
-                context.send(Method::GET, &of_target("/v1/luns", Some(&own)), None::<&()>)?;
+            let listed: LunList = context.client.get(&of_target("/v1/luns", Some(&own)))?;
             let listed = listed.luns.into_iter().find(|listed| listed.number == lun.number);
             if let Some(name) = listed.as_ref().and_then(|listed| listed.stale_name.as_ref()) {
                 let name = name.display();
@@ -168,8 +173,7 @@ impl CloneArgs {
                 None => {
                     let name = snapshot_name(context, &own, &disk.path)?;
                     let request = model::SnapshotLun { lun: origin.into(), name: name.clone() };
-                    let snapshot: model::Snapshot =
-                        context.send(Method::POST, "/v1/luns/snapshot", Some(&request))?;
+                    let snapshot: model::Snapshot = context.client.post("/v1/luns/snapshot", &request)?;
                     taken = name.map(|name| DeleteSnapshot { target: Some(own), name });
                     snapshot.parent
                 }
@@ -178,14 +182,13 @@ impl CloneArgs {
             return Err(Failure::Usage("--snapshot needs a LUN as the first argument".into()));
         }
 
-        let request =
-            AddLun { target, force: self.force, lun: NewLun { number: self.number, ..new_lun(&disk)? } };
+        let mut request = self.place.request(new_lun(&disk)?);
+        request.target = request.target.or(origin_target);
         let cloned = context.change("/v1/luns", &request, show::lun_changed("cloned"));
         // If the clone request failed, delete the snapshot taken for it. This is safe even if the clone was
         // created after all: the server refuses to delete a clone's parent file, and Ceph keeps a clone's
         // data.
-        let delete =
-            |snapshot| context.send::<SnapshotChanged>(Method::POST, "/v1/snapshots/delete", Some(snapshot));
+        let delete = |snapshot| context.client.post::<SnapshotChanged>("/v1/snapshots/delete", snapshot);
         if let Some(snapshot) = taken.as_ref().filter(|snapshot| cloned.is_ok() || delete(*snapshot).is_err())
         {
             output::note(format_args!("took the snapshot {}", snapshot.name));
@@ -211,7 +214,7 @@ fn snapshot_name(context: &CtlContext, target: &str, clone: &Path) -> Result<Opt
 
 fn snapshots_of(context: &CtlContext, target: &str) -> Result<Vec<TargetSnapshot>, Failure> {
     let path = of_target("/v1/snapshots", Some(target));
-    Ok(context.send::<TargetSnapshots>(Method::GET, &path, None::<&()>)?.snapshots)
+    Ok(context.client.get::<TargetSnapshots>(&path)?.snapshots)
 }
 
 fn snapshot_file(context: &CtlContext, target: &str, lun: u16, name: &str) -> Result<PathBuf, Failure> {
@@ -269,24 +272,22 @@ pub(super) struct UpdateArgs {
 }
 
 /// Converts an option to its key and value in a request.
-fn updated_option(text: &str) -> Result<(String, Value), String> {
+fn updated_option(text: &str) -> Result<(String, Value), Failure> {
     let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
     let updatable = || OPTIONS.iter().filter(|option| option.effect == Effect::Update);
     let option =
         updatable().find(|option| [option.key, option.flag_name()].contains(&name)).ok_or_else(|| {
-            format!(
-                "these can be updated: {}",
-                Vec::from_iter(updatable().map(LunOption::flag_name)).join(", ")
-            )
+            let names = Vec::from_iter(updatable().map(LunOption::flag_name));
+            Failure::Usage(format!("these can be updated: {}", names.join(", ")))
         })?;
     let mut lun = LunSettings::default();
     match value {
         Some("") => {}
         Some(value) => (option.set)(&mut lun, value)?,
         None if option.kind == Kind::Flag => (option.set)(&mut lun, "true")?,
-        None => return Err(format!("it needs a value, as in {}", option.flag)),
+        None => return Err(Failure::Usage(format!("it needs a value, as in {}", option.flag))),
     }
-    let set = serde_json::to_value(model::Options::from(&lun)).map_err(|error| error.to_string())?;
+    let set = serde_json::to_value(model::Options::from(&lun))?;
     Ok((option.key.into(), set.get(option.key).cloned().unwrap_or_default()))
 }
 
@@ -351,7 +352,7 @@ pub(super) struct InsertArgs {
     #[arg(long, value_name = "FORMAT", requires = "path")]
     format: Option<Format>,
     /// Logical block size of a raw image: 512 or 4096
-    #[arg(long = "sector-size", alias = "block-size", value_name = "BYTES", requires = "path")]
+    #[arg(long = "sector-size", value_name = "BYTES", requires = "path")]
     block_size: Option<u32>,
     /// Reject writes
     #[arg(long, requires = "path")]
@@ -364,16 +365,13 @@ pub(super) struct InsertArgs {
 pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure> {
     match command {
         Command::Add(args) => {
-            let mut lun = match (&args.disk, &args.same_as) {
+            let lun = match (&args.disk, &args.same_as) {
                 (Some(disk), _) => new_lun(disk)?,
                 (None, same_as) => {
                     NewLun { same_as: same_as.as_ref().map(ToString::to_string), ..NewLun::default() }
                 }
             };
-            lun.number = args.number;
-            let request =
-                AddLun { target: args.target.as_ref().map(ToString::to_string), force: args.force, lun };
-            context.change("/v1/luns", &request, show::lun_changed("served"))
+            context.change("/v1/luns", &args.place.request(lun), show::lun_changed("served"))
         }
         Command::List { target } => context.get(&of_target("/v1/luns", target.as_deref()), list::luns),
         Command::Clone(args) => args.run(context),
@@ -447,7 +445,7 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
 
 /// Looks up a LUN, and the name of its target.
 fn find(context: &CtlContext, lun: &str) -> Result<Option<(String, model::Lun)>, Failure> {
-    let Status { targets, .. } = context.send(Method::GET, "/v1/status", None::<&()>)?;
+    let Status { targets, .. } = context.client.get("/v1/status")?;
     let address = lun.parse::<LunAddress>().ok();
     let number = address.as_ref().map(|address| address.number).or(lun.parse().ok());
     if address.is_none() && targets.len() > 1 {
@@ -475,7 +473,7 @@ fn image_path(path: &Path) -> Result<PathBuf, Failure> {
 pub(super) fn new_lun(disk: &LunSettings) -> Result<NewLun, Failure> {
     let mut lun = disk.clone();
     for (option, path) in disk.options().filter(|(option, _)| option.kind == Kind::Path) {
-        (option.set)(&mut lun, &image_path(path.as_ref())?.to_string_lossy()).map_err(Failure::Usage)?;
+        (option.set)(&mut lun, &image_path(path.as_ref())?.to_string_lossy())?;
     }
     Ok(NewLun { path: Some(image_path(&lun.path)?), options: (&lun).into(), ..NewLun::default() })
 }

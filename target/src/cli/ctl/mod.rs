@@ -18,7 +18,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use hyper::Method;
 use lunkeep_common::text::escape;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
@@ -37,7 +36,7 @@ use client::{Client, Failure};
 A LUN is named TARGET/NUMBER, or NUMBER if only one target is served. A server that has a configuration file saves each change there before it answers. See docs/operating/luns.md.
 
 Exit codes: 0 success, 1 refused or failed, 2 invalid command line, 4 cannot connect to the control socket.")]
-pub struct CtlArgs {
+pub(super) struct CtlArgs {
     #[command(flatten)]
     place: Place,
 
@@ -169,16 +168,17 @@ struct ReloadArgs {
 }
 
 impl Place {
-    pub(super) fn socket(&self) -> Result<PathBuf, String> {
+    pub(super) fn socket(&self) -> Result<PathBuf, Failure> {
         self.usual_socket().map(registry::locate)
     }
 
-    fn usual_socket(&self) -> Result<PathBuf, String> {
+    fn usual_socket(&self) -> Result<PathBuf, Failure> {
         match (&self.socket, &self.state, &self.image) {
             (Some(socket), ..) => Ok(socket.clone()),
             (None, Some(state), _) => Ok(state.join(control_socket::NAME)),
             (None, None, Some(image)) => {
-                let image = image.canonicalize().map_err(|e| format!("{}: {e}", image.display()))?;
+                let image =
+                    image.canonicalize().map_err(|e| Failure::Usage(format!("{}: {e}", image.display())))?;
                 Ok(StateLocation::BesideImage.folder_of(&image).join(control_socket::NAME))
             }
             (None, None, None) => match std::env::var_os(VARIABLE) {
@@ -190,7 +190,7 @@ impl Place {
 }
 
 /// The control socket of this user's only running server.
-fn only_server() -> Result<PathBuf, String> {
+fn only_server() -> Result<PathBuf, Failure> {
     let problem = match registry::sockets().as_deref() {
         Ok([only]) => return Ok(only.clone()),
         Ok([]) => "no server of this user is running".into(),
@@ -200,10 +200,10 @@ fn only_server() -> Result<PathBuf, String> {
         }
         Err(error) => error.to_string(),
     };
-    Err(format!(
+    Err(Failure::Usage(format!(
         "no server specified, and {problem}: use --socket PATH, --state DIR or --image IMAGE, or set {VARIABLE}; `serve` \
          prints its control socket at startup"
-    ))
+    )))
 }
 
 /// The client and output options of a `ctl` command.
@@ -216,31 +216,7 @@ struct CtlContext {
 }
 
 impl CtlContext {
-    /// Sends a request and prints the response, as JSON or formatted by `show`.
-    fn ask<A: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        request: Option<&impl Serialize>,
-        show: impl FnOnce(&A) -> String,
-    ) -> Result<(), Failure> {
-        self.refuse_save()?;
-        self.print(self.send(method, path, request)?, show)
-    }
-
-    fn send<A: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        request: Option<&impl Serialize>,
-    ) -> Result<A, Failure> {
-        let body = match request {
-            Some(request) => serde_json::to_vec(request).map_err(Failure::invalid_response)?,
-            None => Vec::new(),
-        };
-        serde_json::from_slice(&self.client.ask(method, path, body)?).map_err(Failure::invalid_response)
-    }
-
+    /// Prints a response, as JSON or formatted by `show`.
     fn print<A: DeserializeOwned>(
         &self,
         value: serde_json::Value,
@@ -249,14 +225,14 @@ impl CtlContext {
         if self.json {
             output::line(value);
         } else {
-            output::line(show(&serde_json::from_value(printable(value)).map_err(Failure::invalid_response)?));
+            output::line(show(&serde_json::from_value(printable(value))?));
         }
         Ok(())
     }
 
     /// Prints the response to a GET, once or with `--watch` whenever it changes.
     fn get<A: DeserializeOwned>(&self, path: &str, show: impl Fn(&A) -> String) -> Result<(), Failure> {
-        let Some(pause) = self.watch else { return self.ask(Method::GET, path, None::<&()>, show) };
+        let Some(pause) = self.watch else { return self.print(self.fetch(path)?, show) };
         let mut last = None;
         let mut value: serde_json::Value = self.fetch(path)?;
         loop {
@@ -264,10 +240,7 @@ impl CtlContext {
                 if self.json {
                     output::line(&value);
                 } else {
-                    output::screen(show(
-                        &serde_json::from_value(printable(value.clone()))
-                            .map_err(Failure::invalid_response)?,
-                    ));
+                    output::screen(show(&serde_json::from_value(printable(value.clone()))?));
                 }
                 last = Some(value);
             }
@@ -279,7 +252,7 @@ impl CtlContext {
     /// Sends a GET and returns the response without printing it.
     fn fetch<A: DeserializeOwned>(&self, path: &str) -> Result<A, Failure> {
         self.refuse_save()?;
-        self.send(Method::GET, path, None::<&()>)
+        self.client.get(path)
     }
 
     /// Like [`CtlContext::fetch`], but retries while the server is down, as `--watch` requires. The retries
@@ -312,7 +285,7 @@ impl CtlContext {
         loop {
             if self.json {
                 for event in &answer.events {
-                    output::line(serde_json::to_string(event).map_err(Failure::invalid_response)?);
+                    output::line(serde_json::to_string(event)?);
                 }
             } else {
                 show::events(&answer, all, limit.take()).into_iter().for_each(output::row);
@@ -340,14 +313,15 @@ impl CtlContext {
         show: impl FnOnce(&A) -> String,
     ) -> Result<(), Failure> {
         self.once()?;
-        self.ask(Method::POST, path, Some(request), show)
+        self.refuse_save()?;
+        self.print(self.client.post(path, request)?, show)
     }
 }
 
 /// Runs a `ctl` command.
 #[must_use]
-pub fn run(args: &CtlArgs) -> Exit {
-    let done = args.place.socket().map_err(Failure::Usage).and_then(|socket| {
+pub(super) fn run(args: &CtlArgs) -> Exit {
+    let done = args.place.socket().and_then(|socket| {
         let watch = args.watch.map(Duration::from_secs);
         let temporary = (args.temporary || args.save).then_some(args.temporary);
         let context = CtlContext { client: Client::new(socket), json: args.json, temporary, watch };
@@ -380,17 +354,13 @@ pub fn run(args: &CtlArgs) -> Exit {
             Command::Fault(command) => fault::run(&context, command),
         }
     });
-    match done {
-        Ok(()) => Exit::Success,
-        Err(failure) => {
-            // Keep the line breaks for commands that can report several errors, one per line. The server has
-            // already escaped each line.
-            match args.command {
-                Command::Reload(_) | Command::Save | Command::Group(_) => output::error_lines(&failure),
-                _ => output::error(&failure),
-            }
-            failure.exit()
+    match (done, &args.command) {
+        (Ok(()), _) => Exit::Success,
+        // These can report several errors, one per line. The server has already escaped each line.
+        (Err(failure), Command::Reload(_) | Command::Save | Command::Group(_)) => {
+            failure.exit().with_error_lines(failure)
         }
+        (Err(failure), _) => failure.exit().with_error(failure),
     }
 }
 

@@ -1,6 +1,5 @@
 //! Changes to the configuration, and `ctl save`.
 
-use hyper::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -19,12 +18,12 @@ impl CtlContext {
         show: impl FnOnce(&A) -> String,
     ) -> Result<(), Failure> {
         self.once()?;
-        let mut request = serde_json::to_value(request).map_err(Failure::invalid_response)?;
+        let mut request = serde_json::to_value(request)?;
         if let Some(temporary) = self.temporary {
             request["temporary"] = temporary.into();
         }
-        self.print(self.send(Method::POST, path, Some(&request))?, show)?;
-        let status = self.send::<Status>(Method::GET, "/v1/status", None::<&()>);
+        self.print(self.client.post(path, &request)?, show)?;
+        let status = self.client.get::<Status>("/v1/status");
         if status.is_ok_and(|status| !status.temporary.is_empty()) {
             output::note(
                 "the server has temporary changes, which last until it stops; `ctl status` lists them",

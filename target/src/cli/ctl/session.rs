@@ -113,7 +113,7 @@ fn trace(context: &CtlContext, args: &TraceArgs) -> Result<(), Failure> {
             }
             if context.json {
                 let summary = model::TracedPdu { bytes: None, ..pdu.clone() };
-                output::line(serde_json::to_string(&summary).map_err(Failure::invalid_response)?);
+                output::line(serde_json::to_string(&summary)?);
             } else {
                 output::row(show::pdu(pdu));
             }

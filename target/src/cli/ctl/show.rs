@@ -161,14 +161,10 @@ pub(super) fn events(events: &model::Events, all: bool, limit: Option<usize>) ->
 }
 
 fn event(event: &model::Event, with_detail: bool) -> String {
-    let text = match &event.summary {
-        Some(summary) if with_detail => format!("{summary}  [{}]", detail(event)),
-        Some(summary) if event.subject.is_empty() => summary.clone(),
-        Some(summary) => format!("{summary}  [{}]", event.subject),
-        // An older server sends no summary.
-        None => detail(event),
-    };
-    format!("{:>6}  {}  {text}", event.number, event.time)
+    let summary = event.summary.as_deref().unwrap_or_default();
+    let more = if with_detail { detail(event) } else { event.subject.clone() };
+    let more = if more.is_empty() { more } else { format!("  [{more}]") };
+    format!("{:>6}  {}  {summary}{more}", event.number, event.time)
 }
 
 fn detail(event: &model::Event) -> String {

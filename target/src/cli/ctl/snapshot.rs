@@ -181,9 +181,6 @@ fn show(TargetSnapshots { snapshots }: &TargetSnapshots) -> String {
             target.clone(),
         ]
     };
-    let headings = ["NAME", "CREATED", "STATE", "LUNS", "SIZE", "TARGET"].map(String::from);
-    table::aligned(
-        &[headings].into_iter().chain(in_tree_order(snapshots).into_iter().map(row)).collect::<Vec<_>>(),
-    )
-    .join("\n")
+    let headings = ["NAME", "CREATED", "STATE", "LUNS", "SIZE", "TARGET"];
+    table::aligned(headings, in_tree_order(snapshots).into_iter().map(row))
 }

@@ -23,8 +23,7 @@ pub(super) fn status(status: &Status) -> String {
     for target in &status.targets {
         lines.extend([String::new(), heading(target)]);
         if !target.luns.is_empty() {
-            let rows = [HEADINGS.map(String::from)].into_iter().chain(target.luns.iter().map(row));
-            lines.extend(aligned(&rows.collect::<Vec<_>>()));
+            lines.push(aligned(HEADINGS, target.luns.iter().map(row)));
         }
         lines.extend(target.luns.iter().flat_map(notes));
         let failed = target.failed_luns.iter();
@@ -128,8 +127,7 @@ fn notes(Lun { lun, health, gateway, reservations_lost, lost_writes, summary, ..
             Some(owner) => format!("owned by gateway {owner}, {} here", gateway.access),
             None => format!("no owner is known, {} here", gateway.access),
         }),
-        // An older server sends no summary.
-        summary.clone().or_else(|| lun.holder.as_ref().map(|holder| format!("held by {holder}"))),
+summary.clone(),
         gateway
             .as_ref()
             .filter(|gateway| gateway.reservations_pending)
@@ -140,12 +138,16 @@ fn notes(Lun { lun, health, gateway, reservations_lost, lost_writes, summary, ..
     notes.into_iter().flatten().map(|note| format!("LUN {}: {note}", lun.number)).collect()
 }
 
-pub(super) fn aligned<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
+pub(super) fn aligned<const N: usize>(
+    headings: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let rows: Vec<_> = [headings.map(String::from)].into_iter().chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; N] = std::array::from_fn(width);
     let line = |row: &[String; N]| {
         let cells: Vec<_> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
         cells.join("  ").trim_end().to_owned()
     };
-    rows.iter().map(line).collect()
+    rows.iter().map(line).collect::<Vec<_>>().join("\n")
 }

@@ -1,13 +1,12 @@
 //! `ctl target`.
 
-use std::path::PathBuf;
-
 use clap::{ArgGroup, Args, Subcommand};
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::address::TargetAddress;
 
 use super::client::Failure;
 use super::{CtlContext, absolute, list, lun, of_target, show};
+use crate::cli::access_flags::AccessFlags;
 use crate::cli::output;
 use crate::manager::access::model::TargetLogin;
 use crate::manager::model;
@@ -15,14 +14,12 @@ use crate::settings::login::LoginKeys;
 use crate::settings::lun::LunSettings;
 use crate::settings::name;
 use crate::settings::spec::redirect_to;
-use crate::topology::access::Others;
-use crate::topology::sources::Network;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// List targets with the space that they use
     List,
-    Add(AddArgs),
+    Add(Box<AddArgs>),
     /// Show or change the login keys that a target offers. Existing sessions keep their negotiated values
     Login {
         /// iSCSI name of the target
@@ -67,28 +64,8 @@ pub(super) struct AddArgs {
     /// Human-readable alias
     #[arg(long, value_name = "TEXT")]
     alias: Option<String>,
-    /// CHAP user name that initiators log in with
-    #[arg(long, value_name = "NAME", requires = "chap_secret_file")]
-    chap_user: Option<String>,
-    /// File containing the CHAP secret; read by the server
-    #[arg(long, value_name = "FILE", requires = "chap_user")]
-    chap_secret_file: Option<PathBuf>,
-    /// Initiator that may log in; may be repeated. Without an access rule, only this host may
-    #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
-    allow_initiator: Vec<IscsiName>,
-    /// Address or network from which initiators may log in; may be repeated
-    #[arg(long, value_name = "ADDR[/BITS]")]
-    allow_from: Vec<Network>,
-    /// Let any host that reaches a portal read and write
-    #[arg(long, conflicts_with_all = ["others", "allow_initiator", "allow_from"])]
-    allow_anyone: bool,
-    /// Access for initiators not listed with --allow-initiator: allow, read-only or deny [default: deny if
-    /// any are listed]
-    #[arg(long, value_name = "ACCESS")]
-    others: Option<Others>,
-    /// Login keys to offer, as for `target login`
-    #[arg(long, value_name = "KEY=VALUE,...")]
-    login: Option<LoginKeys>,
+    #[command(flatten)]
+    access: AccessFlags,
     /// Portal group that exposes the target; may be repeated [default: all]
     #[arg(long, value_name = "TAG")]
     portal_group: Vec<u16>,
@@ -121,21 +98,17 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
                 name: name::shown(&args.name).into(),
                 alias: args.alias.clone(),
                 luns: luns.collect::<Result<_, _>>()?,
-                chap_user: args.chap_user.clone(),
-                chap_secret_file: args.chap_secret_file.as_deref().map(absolute).transpose()?,
-                initiators: args.allow_initiator.iter().map(ToString::to_string).collect(),
-                allow_from: args.allow_from.iter().map(ToString::to_string).collect(),
-                others: args
-                    .others
-                    .or(args.allow_anyone.then_some(Others::Allow))
-                    .map(|others| others.name().into()),
-                login: args.login.clone(),
+                chap_user: args.access.chap_user.clone(),
+                chap_secret_file: args.access.chap_secret_file.as_deref().map(absolute).transpose()?,
+                initiators: args.access.allow_initiator.iter().map(ToString::to_string).collect(),
+                allow_from: args.access.allow_from.iter().map(ToString::to_string).collect(),
+                others: args.access.others().map(|others| others.name().into()),
+                login: args.access.login.clone(),
                 portal_groups: args.portal_group.clone(),
                 redirect: None,
             };
             context.change("/v1/targets", &request, |added: &model::TargetChanged| {
-                let is_listed = !request.initiators.is_empty() || !request.allow_from.is_empty();
-                if !is_listed && request.chap_user.is_none() && request.others.is_none() {
+                if !args.access.has_rule() {
                     output::note("only this host may log in; to admit another, use `ctl access allow NAME`");
                 }
                 format!("{}: served", added.name)

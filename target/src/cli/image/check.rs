@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use serde::Serialize;
 
+use super::error::Error;
 use super::open::{Opened, ParentArgs, open};
 use crate::cli::output;
 use crate::image::{Access, CheckReport, Format, OpenError, OpenErrorKind, Severity, vhd};
@@ -66,9 +67,10 @@ pub(super) fn check(args: &CheckArgs) -> CheckExit {
     let access = if args.repair { Access::ReadWrite } else { Access::ReadOnly };
     let opened = match open(path, args.format, access, &args.parents) {
         Ok(opened) => opened,
-        Err(refused) => {
-            output::error(refused.message);
-            return if refused.unsupported { CheckExit::Unsupported } else { CheckExit::Failed };
+        Err(error) => {
+            output::error(&error);
+            let is_unsupported = matches!(error, Error::Detection { source, .. } if source.kind() == OpenErrorKind::Unsupported);
+            return if is_unsupported { CheckExit::Unsupported } else { CheckExit::Failed };
         }
     };
     let checked = opened.format.check_in(&opened.file, args.repair, &opened.environment, &opened.lineage);
@@ -86,12 +88,9 @@ pub(super) fn check(args: &CheckArgs) -> CheckExit {
         report.found(Severity::Error, error.to_string());
     }
     if args.json {
-        match serde_json::to_string_pretty(&Document { file: path, format: opened.format, report: &report }) {
-            Ok(text) => output::line(text),
-            Err(e) => {
-                output::error(e);
-                return CheckExit::Failed;
-            }
+        if let Err(error) = output::json(&Document { file: path, format: opened.format, report: &report }) {
+            output::error(error);
+            return CheckExit::Failed;
         }
     } else {
         print(path, opened.format, &report);

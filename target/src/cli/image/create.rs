@@ -6,11 +6,14 @@ use std::sync::atomic::AtomicBool;
 use clap::Args;
 use serde_json::json;
 
+use super::dependents::warn_if_unrecorded;
+use super::error::{Error, Result, at};
 use super::open::ParentArgs;
-use super::{NewImageArgs, OutputArgs, bytes, child, must_not_exist, work};
-use crate::backend::file::HostEnvironment;
+use super::{NewImageArgs, OutputArgs, bytes, must_not_exist, work};
 use crate::backend::file::new_file::{Existing, NewFile};
+use crate::backend::file::{HostEnvironment, ParentFolders};
 use crate::image::Format;
+use crate::volume::create::child;
 use lunkeep_common::config::size;
 
 /// Create an empty image. An existing file is never overwritten
@@ -33,25 +36,27 @@ pub(super) struct CreateArgs {
 }
 
 /// Creates the image; `stop` cancels it before the file gets its final name.
-pub(super) fn create(args: &CreateArgs, stop: &AtomicBool) -> Result<(), String> {
+pub(super) fn create(args: &CreateArgs, stop: &AtomicBool) -> Result {
     let path = &args.path;
     if crate::settings::paths::is_rbd(path) {
-        return Err(format!(
-            "{}: create an RBD image with `rbd create`, or serve it with size=SIZE",
-            path.display()
-        ));
+        return Err(Error::CreateRbd(path.clone()));
     }
     let format = args.new.format(path)?;
     must_not_exist(path, "; nothing was changed")?;
     if let Some(parent) = &args.parent {
-        let size = child::create(
+        let folders = ParentFolders::new(&args.parents.parent_dir)?;
+        let proceed = || work::unless_stopped(stop, path);
+        let like = (args.size, args.new.block_size);
+        let (size, _) = child::create(
             path,
             format,
             parent,
-            (args.size, args.new.block_size),
-            &args.parents,
-            (Existing::Keep, stop),
+            like,
+            &folders,
+            Existing::Keep,
+            (&|| proceed().is_err(), proceed),
         )?;
+        warn_if_unrecorded(parent, format, path);
         return args.output.say(
             &json!({
                 "file": path, "format": format, "subformat": "differencing", "virtual_size": size, "parent": parent,
@@ -60,13 +65,11 @@ pub(super) fn create(args: &CreateArgs, stop: &AtomicBool) -> Result<(), String>
         );
     }
     let size = args.size.unwrap_or_default();
-    let new = NewFile::beside(path).map_err(|e| e.to_string())?;
+    let new = NewFile::beside(path)?;
     let options = args.new.options(size);
-    format
-        .create(&*new.file(), &options, &HostEnvironment)
-        .map_err(|e| format!("{}: {e}", path.display()))?;
+    format.create(&*new.file(), &options, &HostEnvironment).map_err(at(path.display()))?;
     work::unless_stopped(stop, path)?;
-    new.commit(Existing::Keep).map_err(|e| e.to_string())?;
+    new.commit(Existing::Keep)?;
     // Report a raw image as neither fixed nor dynamic, because its allocation is up to the file system.
     let kind = match (format, args.new.fixed) {
         (Format::Raw, _) => None,

@@ -7,6 +7,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::OutputArgs;
+use super::error::{Error, Result, at};
 use super::open::Opened;
 use crate::backend::file::host_file::mark;
 use crate::backend::file::{HostFile, host_children};
@@ -27,19 +28,17 @@ pub(super) struct ChildrenArgs {
 impl ChildrenArgs {
     /// Fails if `found` reports dependent images, unless `--break-children` is given. Returns true if the
     /// flag overrode the error.
-    pub(super) fn allow(self, image: &Path, found: Result<(), DependentsError>) -> Result<bool, String> {
+    pub(super) fn allow(self, image: &Path, found: Result<(), DependentsError>) -> Result<bool> {
         match found {
-            Err(error) if !self.break_children => Err(format!(
-                "{} cannot be changed: {}",
-                image.display(),
-                error.explain(image, "--break-children")
-            )),
+            Err(error) if !self.break_children => {
+                Err(Error::HasChildren { image: image.into(), source: error.into() })
+            }
             found => Ok(found.is_err()),
         }
     }
 
     /// Looks up the images that depend on the locked `file`, and passes the result to [`Self::allow`].
-    pub(super) fn allow_change(self, file: &Arc<HostFile>, format: Format) -> Result<bool, String> {
+    pub(super) fn allow_change(self, file: &Arc<HostFile>, format: Format) -> Result<bool> {
         let mut dependents = Dependents::default();
         let is_overridden = self.allow(file.path(), dependents.protect(file, Some(format)))?;
         dependents.forget_gone().iter().for_each(output::note);
@@ -48,9 +47,8 @@ impl ChildrenArgs {
 }
 
 /// Invalidates an image's children, so that opening them fails. Call it before modifying the image in place.
-pub(super) fn break_children(opened: &Opened) -> Result<(), String> {
-    dependents::break_children(&opened.host, opened.format)
-        .map_err(|error| format!("{}: {error}", opened.host.path().display()))
+pub(super) fn break_children(opened: &Opened) -> Result {
+    dependents::break_children(&opened.host, opened.format).map_err(at(opened.host.path().display()))
 }
 
 /// Prints a warning if `child` could not be recorded next to `parent`.
@@ -74,55 +72,44 @@ pub(super) struct ForgetArgs {
     /// children
     #[arg(long)]
     backing: bool,
-    /// Does nothing
-    #[arg(long, conflicts_with = "backing", hide = true)]
-    checksums: bool,
     /// Forget the state and the name with which the disk was last served, instead of missing children
-    #[arg(long, conflicts_with_all = ["backing", "checksums"])]
+    #[arg(long, conflicts_with = "backing")]
     name: bool,
-    /// Has no effect
-    #[arg(long, requires = "name", hide = true)]
-    force: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
 
-pub(super) fn forget(
-    ForgetArgs { path, backing, checksums, name, output, .. }: &ForgetArgs,
-) -> Result<(), String> {
-    let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+pub(super) fn forget(ForgetArgs { path, backing, name, output }: &ForgetArgs) -> Result {
+    let file = &path.display();
     if *backing {
-        crate::volume::rules::backing::forget(path).map_err(|e| failed(&e))?;
+        crate::volume::rules::backing::forget(path).map_err(at(file))?;
         let text = "its backing files are not checked until it is next served writable";
-        return output.say(&json!({ "file": path }), failed(&text));
-    }
-    if *checksums {
-        probe(path).map_err(|e| failed(&e))?;
-        return output.say(&json!({ "file": path }), failed(&"it has no snapshot checksums"));
+        return output.say(&json!({ "file": path }), format_args!("{file}: {text}"));
     }
     if *name {
-        let file = HostFile::open(path, Access::ReadWrite).map_err(|e| e.to_string())?;
-        let is_marked = mark::read(path).map_err(|e| failed(&e))?.is_some();
+        let locked = HostFile::open(path, Access::ReadWrite)?;
+        let is_marked = mark::read(path).map_err(at(file))?.is_some();
         if is_marked {
-            file.remove_mark().map_err(|e| failed(&e))?;
+            locked.remove_mark().map_err(at(file))?;
         }
-        let is_indexed = index::forget(&crate::settings::paths::state_name(path)).map_err(|e| failed(&e))?;
+        let is_indexed = index::forget(&crate::settings::paths::state_name(path)).map_err(at(file))?;
         let text =
             if is_marked || is_indexed { "its former name is forgotten" } else { "it has no recorded name" };
-        return output.say(&json!({ "file": path }), failed(&text));
+        return output.say(&json!({ "file": path }), format_args!("{file}: {text}"));
     }
     let identity = [Format::Vhdx, Format::Vhd]
         .into_iter()
         .find_map(|format| Some((format, host_children::identity_at(path, format).ok()?)));
-    let forgotten = dependents::forget_missing(path, identity).map_err(|e| failed(&e))?;
+    let forgotten = dependents::forget_missing(path, identity).map_err(at(file))?;
     // The records of overlays outlive a deleted backing file, so a missing file is not always a mistake.
     if forgotten.is_empty() {
-        probe(path).map_err(|e| failed(&e))?;
+        probe(path).map_err(at(file))?;
         if let (None, Some(named @ (Format::Vhd | Format::Vhdx))) = (identity, Format::of_extension(path)) {
-            host_children::identity_at(path, named).map_err(|e| failed(&e))?;
+            host_children::identity_at(path, named).map_err(at(file))?;
         }
     }
     let lines: Vec<_> = forgotten.iter().map(|child| format!("{}: forgotten", child.display())).collect();
-    let text = if lines.is_empty() { failed(&"no recorded child is missing") } else { lines.join("\n") };
+    let text =
+        if lines.is_empty() { format!("{file}: no recorded child is missing") } else { lines.join("\n") };
     output.say(&json!({ "file": path, "forgotten": forgotten }), text)
 }

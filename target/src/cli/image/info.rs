@@ -8,6 +8,7 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 
+use super::error::{Result, at};
 use super::open::{SourceArgs, open};
 use super::{bytes, rbd};
 use crate::cli::ceph_flags::CephFlags;
@@ -59,7 +60,7 @@ struct Ancestor {
     info: ImageInfo,
 }
 
-pub(super) fn run(args: &InfoArgs) -> Result<(), String> {
+pub(super) fn run(args: &InfoArgs) -> Result {
     let path = &args.path;
     if let Some(name) = rbd::name_of(path)? {
         rbd::refuse_flags(&name, &[("--format", args.format.is_some())])?;
@@ -68,9 +69,8 @@ pub(super) fn run(args: &InfoArgs) -> Result<(), String> {
     if source::is_foreign(path, args.format)? {
         return foreign(args, &args.source.read(path, (args.format, "-f "), None, &AtomicBool::new(false))?);
     }
-    let opened = open(path, args.format.and_then(DiskFormat::known), Access::ReadOnly, &args.source.parents)
-        .map_err(|refused| refused.message)?;
-    let info = opened.format.inspect(&opened.file).map_err(|e| format!("{}: {e}", path.display()))?;
+    let opened = open(path, args.format.and_then(DiskFormat::known), Access::ReadOnly, &args.source.parents)?;
+    let info = opened.format.inspect(&opened.file).map_err(at(path.display()))?;
     let disk_usage = std::fs::metadata(path).ok().map(|m| m.blocks().saturating_mul(512));
     let (members, broken) = chain::ancestors(opened.format, &opened.file, &opened.lineage);
     let chain = members.into_iter().map(|m| Ancestor { file: m.label, info: m.info }).collect();
@@ -81,7 +81,7 @@ pub(super) fn run(args: &InfoArgs) -> Result<(), String> {
     });
     let document = Document { file: path, info: &info, disk_usage, chain, chain_error, children };
     if args.json {
-        output::line(serde_json::to_string_pretty(&document).map_err(|e| e.to_string())?);
+        output::json(&document)?;
     } else {
         lines(&document).iter().for_each(|(name, value)| output::row(format_args!("{name:<17} {value}")));
     }
@@ -89,13 +89,13 @@ pub(super) fn run(args: &InfoArgs) -> Result<(), String> {
 }
 
 /// Prints `image info` for a compressed file, an OVA archive, or a format that has no built-in driver.
-fn foreign(args: &InfoArgs, source: &Source) -> Result<(), String> {
+fn foreign(args: &InfoArgs, source: &Source) -> Result {
     let (file, size) = (args.path.display().to_string(), source.disk.geometry().size);
     let containers: Vec<_> = source.containers.iter().map(|container| container.name()).collect();
     if args.json {
-        return output::json(
+        return Ok(output::json(
             &json!({ "file": file, "format": source.format, "virtual_size": size, "containers": containers }),
-        );
+        )?);
     }
     let rows = [("file:", file), ("format:", source.format.to_string()), ("virtual size:", bytes(size))];
     for (name, value) in rows.into_iter().chain(containers.iter().map(|name| ("container:", (*name).into())))

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 use clap::Args;
 use serde::Serialize;
 
+use super::error::{Error, Result, at, other};
 use super::open::SourceArgs;
 use super::{NewImageArgs, OutputArgs, bytes, work};
 use crate::image::{DiskFormat, Format, measure};
@@ -44,9 +45,9 @@ pub(super) struct Measured {
     pub(super) data: u64,
 }
 
-pub(super) fn measure(args: &MeasureArgs, stop: &AtomicBool) -> Result<(), String> {
+pub(super) fn measure(args: &MeasureArgs, stop: &AtomicBool) -> Result {
     let found = measured(args, stop)?;
-    let document = serde_json::to_value(found).map_err(|e| e.to_string())?;
+    let document = serde_json::to_value(found)?;
     args.output.say(
         &document,
         format_args!(
@@ -58,21 +59,18 @@ pub(super) fn measure(args: &MeasureArgs, stop: &AtomicBool) -> Result<(), Strin
     )
 }
 
-pub(super) fn measured(args: &MeasureArgs, stop: &AtomicBool) -> Result<Measured, String> {
-    let Some(format) = args.new.format else {
-        return Err("specify the format of the new image with --format".to_owned());
-    };
-    let of_file = |options| format.measure(&options).map_err(|e| e.to_string());
+pub(super) fn measured(args: &MeasureArgs, stop: &AtomicBool) -> Result<Measured> {
+    let format = args.new.format.ok_or(Error::NoFormat)?;
+    let of_file = |options| format.measure(&options).map_err(other);
     let (virtual_size, file, content) = match &args.path {
         Some(path) => {
-            let failed = |e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
             let source = args.source.read(path, (args.input_format, "-f "), None, stop)?;
             let disk = &*source.disk;
             let size = disk.geometry().size;
             let file = of_file(args.new.options_of_copy(format, disk.geometry()))?;
             let content =
                 work::with_progress(size, stop, |progress| measure::content(disk, file.block_size, progress));
-            (size, file, content.map_err(|e| failed(&e))?)
+            (size, file, content.map_err(at(path.display()))?)
         }
         None => {
             let size = args.size.unwrap_or_default();

@@ -1,10 +1,10 @@
 //! `lunkeep-target image`: creates, inspects, checks, converts and modifies images.
 
 mod check;
-mod child;
 mod convert;
 mod create;
 mod dependents;
+mod error;
 mod info;
 mod measure;
 mod open;
@@ -17,18 +17,18 @@ mod work;
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::atomic::AtomicBool;
 
 use clap::{Args, Subcommand};
 use lunkeep_common::text::escape;
 
+use self::error::{Error, Result, at, bytes};
 use super::output;
 use crate::image::{Allocation, CreateOptions, Format, Geometry};
 use lunkeep_common::config::size;
 
 /// Works on disk images: raw, VHD, VHDX.
 #[derive(Debug, Args)]
-pub struct ImageArgs {
+pub(super) struct ImageArgs {
     #[command(subcommand)]
     command: Command,
 }
@@ -55,37 +55,30 @@ enum Command {
 
 /// Runs an `image` command, and prints any error.
 #[must_use]
-pub fn run(args: &ImageArgs) -> ExitCode {
+pub(super) fn run(args: &ImageArgs) -> ExitCode {
     super::serve::raise_open_files();
     let ended = match &args.command {
-        Command::Create(args) => long(args, create::create),
+        Command::Create(args) => work::run(|stop| create::create(args, stop)),
         Command::Info(args) => info::run(args),
         Command::Check(args) => return check::run(args),
-        Command::Convert(args) => long(args, convert::convert),
+        Command::Convert(args) => work::run(|stop| convert::convert(args, stop)),
         Command::Map(args) => tools::map(args),
-        Command::Compare(args) => long(args, tools::compare),
-        Command::Digest(args) => long(args, tools::digest),
-        Command::Resize(args) => long(args, tools::resize),
-        Command::Compact(args) => long(args, tools::compact),
-        Command::Snapshot(args) => long(args, snapshot::snapshot),
-        Command::Reset(args) => long(args, snapshot::reset),
-        Command::Merge(args) => long(args, snapshot::merge),
-        Command::Rebase(args) => long(args, rebase::rebase),
+        Command::Compare(args) => work::run(|stop| tools::compare(args, stop)),
+        Command::Digest(args) => work::run(|stop| tools::digest(args, stop)),
+        Command::Resize(args) => work::run(|stop| tools::resize(args, stop)),
+        Command::Compact(args) => work::run(|stop| tools::compact(args, stop)),
+        Command::Snapshot(args) => work::run(|stop| snapshot::snapshot(args, stop)),
+        Command::Reset(args) => work::run(|stop| snapshot::reset(args, stop)),
+        Command::Merge(args) => work::run(|stop| snapshot::merge(args, stop)),
+        Command::Rebase(args) => work::run(|stop| rebase::rebase(args, stop)),
         Command::Forget(args) => dependents::forget(args),
         Command::State(args) => state::run(args),
-        Command::Measure(args) => long(args, measure::measure),
+        Command::Measure(args) => work::run(|stop| measure::measure(args, stop)),
     };
     match ended {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            output::error(error);
-            super::Exit::Failure.into()
-        }
+        Err(error) => super::Exit::Failure.with_error(error).into(),
     }
-}
-
-fn long<A>(args: &A, command: fn(&A, &AtomicBool) -> Result<(), String>) -> Result<(), String> {
-    work::run(|stop| command(args, stop))
 }
 
 /// The output format of a command.
@@ -98,9 +91,9 @@ struct OutputArgs {
 
 impl OutputArgs {
     /// Prints `document` if `--json` was given, and `text` otherwise.
-    fn say(self, document: &serde_json::Value, text: impl std::fmt::Display) -> Result<(), String> {
+    fn say(self, document: &serde_json::Value, text: impl std::fmt::Display) -> Result {
         if self.json {
-            return output::json(document);
+            return Ok(output::json(document)?);
         }
         // Escaping all of `text` would also escape its line breaks. Escape only the names in it, which are
         // the string values of `document`.
@@ -135,13 +128,8 @@ struct NewImageArgs {
 
 impl NewImageArgs {
     /// The format given with `--format`, or else the format implied by the file extension.
-    fn format(&self, path: &Path) -> Result<Format, String> {
-        self.format.or_else(|| Format::of_extension(path)).ok_or_else(|| {
-            format!(
-                "{}: cannot infer the format from the extension; use --format vhd, vhdx or raw",
-                path.display()
-            )
-        })
+    fn format(&self, path: &Path) -> Result<Format> {
+        self.format.or_else(|| Format::of_extension(path)).ok_or_else(|| Error::UnknownExtension(path.into()))
     }
 
     fn options(&self, size: u64) -> CreateOptions {
@@ -166,17 +154,9 @@ impl NewImageArgs {
 }
 
 /// Fails early if `path` exists.
-fn must_not_exist(path: &Path, advice: &str) -> Result<(), String> {
-    match path.try_exists() {
-        Ok(false) => Ok(()),
-        Ok(true) => Err(format!("{} exists already{advice}", path.display())),
-        Err(e) => Err(format!("{}: {e}", path.display())),
-    }
-}
-
-/// `5 GiB (5368709120 bytes)`; only the bytes when they are fewer than 1024.
-fn bytes(count: u64) -> String {
-    if count < 1024 { size::display(count) } else { format!("{} ({count} bytes)", size::display(count)) }
+fn must_not_exist(path: &Path, advice: &'static str) -> Result {
+    let exists = path.try_exists().map_err(at(path.display()))?;
+    if exists { Err(Error::Exists { path: path.into(), advice }) } else { Ok(()) }
 }
 
 #[cfg(test)]

@@ -7,14 +7,15 @@ use std::sync::atomic::AtomicBool;
 use clap::Args;
 use lunkeep_common::config::size;
 
+use super::error::{Error, Result, at, other};
 use super::work;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::cli::output;
 use crate::image::{
-    Access, BlockFile, Disk, DiskFormat, Environment, FileKey, Format, Lineage, OpenError, OpenErrorKind,
-    padded_file, raw,
+    Access, BlockFile, Disk, DiskFormat, Environment, FileKey, Format, Lineage, OpenError, padded_file, raw,
 };
 use crate::limits::UNPACKED_LEN_DEFAULT;
+use crate::volume::error::VolumeError;
 use crate::volume::source::{Request, Source};
 use crate::volume::{formats, images};
 
@@ -55,12 +56,6 @@ impl Opened {
     }
 }
 
-/// An error message, and whether the cause is an unsupported format.
-pub(super) struct Refused {
-    pub(super) message: String,
-    pub(super) unsupported: bool,
-}
-
 /// The options for an image that is only read.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct SourceArgs {
@@ -80,7 +75,7 @@ impl SourceArgs {
         (format, option): (Option<DiskFormat>, &'static str),
         scratch: Option<&Path>,
         stop: &AtomicBool,
-    ) -> Result<Source, String> {
+    ) -> Result<Source> {
         refuse_rbd(path)?;
         // Default to /var/tmp, because /tmp is often in memory.
         let temporary = std::env::var_os("TMPDIR").filter(|folder| !folder.is_empty());
@@ -108,9 +103,9 @@ impl SourceArgs {
     }
 }
 
-fn refuse_rbd(path: &Path) -> Result<(), String> {
+fn refuse_rbd(path: &Path) -> Result {
     let Ok(Some(name)) = super::rbd::name_of(path) else { return Ok(()) };
-    Err(format!("{name}: only `image info` and `image convert` accept RBD images; use Ceph's `rbd` tool"))
+    Err(Error::Rbd(name))
 }
 
 /// Warns if a killed server left acknowledged but unflushed writes, which are not visible when reading
@@ -132,30 +127,22 @@ pub(super) fn open(
     format: Option<Format>,
     access: Access,
     parents: &ParentArgs,
-) -> Result<Opened, Refused> {
-    let failed = |message| Refused { message, unsupported: false };
-    refuse_rbd(path).map_err(failed)?;
-    let folders = ParentFolders::new(&parents.parent_dir).map_err(failed)?;
-    let host = Arc::new(HostFile::open(path, access).map_err(|e| failed(e.to_string()))?);
-    let lineage = folders.lineage(&host).map_err(|e| failed(format!("{}: {e}", path.display())))?;
-    let key = host.key().map_err(|e| failed(format!("{}: {e}", path.display())))?;
+) -> Result<Opened> {
+    refuse_rbd(path)?;
+    let folders = ParentFolders::new(&parents.parent_dir)?;
+    let host = Arc::new(HostFile::open(path, access)?);
+    let lineage = folders.lineage(&host).map_err(at(path.display()))?;
+    let key = host.key().map_err(at(path.display()))?;
     let format = formats::detect(&host, format.map(DiskFormat::from)).and_then(|found| found.builtin());
-    let format = format.map_err(|e| Refused {
-        message: format!("{}: {e}", path.display()),
-        unsupported: e.kind() == OpenErrorKind::Unsupported,
-    })?;
+    let format = format.map_err(|error| Error::Detection { path: path.into(), source: error.into() })?;
     let (file, environment) = (host.clone(), Arc::new(HostEnvironment));
     let opened = Opened { file, host, format, environment, lineage, folders, key };
     if access == Access::ReadWrite {
-        images::check_recovery_is_safe(&opened.host, format).map_err(|error| failed(error.to_string()))?;
+        images::check_recovery_is_safe(&opened.host, format).map_err(other)?;
         // A killed server may have acknowledged writes that it did not flush. Recover them before modifying
         // the image.
-        images::recover_unflushed(&opened.host, format, access).map_err(|error| {
-            failed(format!(
-                "{}: cannot recover the unflushed writes of a killed `serve`: {error}",
-                path.display()
-            ))
-        })?;
+        images::recover_unflushed(&opened.host, format, access)
+            .map_err(|error| VolumeError::Recovery { path: path.into(), source: error.into() })?;
     } else {
         note_unflushed(&opened.host, format);
     }

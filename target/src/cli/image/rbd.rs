@@ -9,8 +9,9 @@ use bytes::Bytes;
 use serde_json::json;
 
 use super::bytes;
+use super::error::{Error, Result, at, other};
 use crate::backend::{Backend, BackendError, Request, into_disk};
-use crate::ceph::{CephError, Client, Image, ImageName};
+use crate::ceph::{Client, Image, ImageName};
 use crate::cli::ceph_flags::CephFlags;
 use crate::cli::output;
 use crate::gateway::offline::{has_registrations, refuse_reverting};
@@ -22,45 +23,33 @@ const SECTOR: u32 = 512;
 /// Writes in flight during a copy. Each takes a round trip to the OSDs.
 const WRITES_IN_FLIGHT: usize = 32;
 
-fn text(error: CephError) -> String {
-    error.to_string()
-}
-
 /// The RBD image that an argument names; `None` for a file.
-pub(super) fn name_of(path: &Path) -> Result<Option<ImageName>, String> {
+pub(super) fn name_of(path: &Path) -> Result<Option<ImageName>> {
     path.to_str()
         .filter(|name| name.starts_with(ImageName::PREFIX) && !path.exists())
         .map(str::parse)
         .transpose()
+        .map_err(other)
 }
 
 /// Rejects flags that apply only to files.
-pub(super) fn refuse_flags(name: &ImageName, flags: &[(&str, bool)]) -> Result<(), String> {
+pub(super) fn refuse_flags(name: &ImageName, flags: &[(&'static str, bool)]) -> Result {
     match flags.iter().find(|(_, given)| *given) {
-        Some((flag, _)) => Err(format!("{name}: {flag} does not apply to an RBD image")),
+        Some((flag, _)) => Err(Error::RbdFlag(name.clone(), flag)),
         None => Ok(()),
     }
 }
 
-fn connect(name: &ImageName, ceph: &CephFlags) -> Result<Client, String> {
-    Client::connect(&ceph.config(), name).map_err(text)
-}
-
-fn open(client: &Client, name: &ImageName) -> Result<Image, String> {
-    client.open_image(&name.image, SECTOR, true).map_err(text)
-}
-
-pub(super) fn info(name: &ImageName, ceph: &CephFlags, as_json: bool) -> Result<(), String> {
-    let image = open(&connect(name, ceph)?, name)?;
+pub(super) fn info(name: &ImageName, ceph: &CephFlags, as_json: bool) -> Result {
+    let image = Client::connect(&ceph.config(), name)?.open_image(&name.image, SECTOR, true)?;
     let (size, object_size) = (image.exact_size(), image.geometry().allocation_unit);
-    let owner = image.last_seen_locker().map_err(text)?;
-    let snapshots: Vec<_> =
-        image.snapshots().map_err(text)?.into_iter().map(|snapshot| snapshot.name).collect();
+    let owner = image.last_seen_locker()?;
+    let snapshots: Vec<_> = image.snapshots()?.into_iter().map(|snapshot| snapshot.name).collect();
     if as_json {
-        return output::json(&json!({
+        return Ok(output::json(&json!({
             "file": name.to_string(), "format": "rbd", "virtual_size": size, "block_size": object_size, "ids": { "image": image.id() },
             "exclusive_lock": image.has_exclusive_lock(), "lock_owner": owner, "snapshots": snapshots,
-        }));
+        }))?);
     }
     let unlocked = if image.has_exclusive_lock() { "free" } else { "not enabled" };
     let rows = [
@@ -85,23 +74,21 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) fn open(name: ImageName, ceph: &CephFlags) -> Result<Self, String> {
-        let client = connect(&name, ceph)?;
-        let source = Self { image: Arc::new(open(&client, &name)?), client, name };
+    pub(super) fn open(name: ImageName, ceph: &CephFlags) -> Result<Self> {
+        let client = Client::connect(&ceph.config(), &name)?;
+        let source = Self { image: Arc::new(client.open_image(&name.image, SECTOR, true)?), client, name };
         let (name, size) = (&source.name, source.image.exact_size());
         if !size.is_multiple_of(SECTOR.into()) {
-            return Err(format!(
-                "{name}: {size} bytes are not a whole number of sectors; round the size up with `rbd resize`"
-            ));
+            return Err(at(name)(Error::PartialSector(size)));
         }
         source.must_be_unused()?;
-        refuse_reverting(&source.client, &source.image.id()).map_err(|error| format!("{name}: {error}"))?;
+        refuse_reverting(&source.client, &source.image.id()).map_err(at(name))?;
         Ok(source)
     }
 
-    pub(super) fn has_registrations(&self) -> Result<bool, String> {
+    pub(super) fn has_registrations(&self) -> Result<bool> {
         let found = has_registrations(&self.client, &self.image.id());
-        found.map_err(|error| format!("{}: {error}. To copy only its data, add --new-disk", self.name))
+        found.map_err(|error| at(&self.name)(Error::UnreadableState(error.into())))
     }
 
     pub(super) fn disk(&self) -> Arc<dyn Disk> {
@@ -110,12 +97,9 @@ impl Source {
 
     /// Fails if a client holds the image's lock, because copying an image during writes would mix old and new
     /// data.
-    pub(super) fn must_be_unused(&self) -> Result<(), String> {
-        match open(&self.client, &self.name)?.last_seen_locker().map_err(text)? {
-            Some(owner) => Err(format!(
-                "{} is in use: {owner} holds its lock; stop that client, or convert a clone of a snapshot",
-                self.name
-            )),
+    pub(super) fn must_be_unused(&self) -> Result {
+        match self.client.open_image(&self.name.image, SECTOR, true)?.last_seen_locker()? {
+            Some(owner) => Err(Error::Locked { name: self.name.to_string(), owner }),
             None => Ok(()),
         }
     }
@@ -145,20 +129,20 @@ impl Drop for Temporary {
 }
 
 impl NewImage {
-    pub(super) fn create(name: ImageName, ceph: &CephFlags, size: u64) -> Result<Self, String> {
-        let client = connect(&name, ceph)?;
+    pub(super) fn create(name: ImageName, ceph: &CephFlags, size: u64) -> Result<Self> {
+        let client = Client::connect(&ceph.config(), &name)?;
         match client.open_image(&name.image, SECTOR, true) {
-            Ok(_) => return Err(format!("{name} exists already")),
+            Ok(_) => return Err(Error::Exists { path: name.to_string().into(), advice: "" }),
             Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(text(error)),
+            Err(error) => return Err(error.into()),
         }
-        let random = getrandom::u64().map_err(|error| error.to_string())?;
+        let random = getrandom::u64().map_err(io::Error::other)?;
         let partial = format!("{}.lunkeep-partial-{random:016x}", name.image);
-        if !client.create_image(&partial, size).map_err(text)? {
-            return Err(format!("{name}: the temporary name {partial} is taken"));
+        if !client.create_image(&partial, size)? {
+            return Err(at(name)(Error::TemporaryName(partial)));
         }
         let temporary = Temporary { client, name: Some(partial.clone()) };
-        let image = temporary.client.open_image(&partial, SECTOR, false).map_err(text)?;
+        let image = temporary.client.open_image(&partial, SECTOR, false)?;
         Ok(Self { image, temporary, name, writes: VecDeque::new() })
     }
 
@@ -177,12 +161,12 @@ impl NewImage {
     }
 
     /// Renames the image to its final name, unless that has been taken meanwhile.
-    pub(super) fn commit(mut self) -> Result<(), String> {
-        self.drain_to(0).map_err(|error| format!("{}: {error}", self.name))?;
+    pub(super) fn commit(mut self) -> Result {
+        self.drain_to(0).map_err(at(self.name.clone()))?;
         let Self { image, mut temporary, name, .. } = self;
         drop(image);
         if let Some(partial) = &temporary.name {
-            temporary.client.rename_image(partial, &name.image).map_err(text)?;
+            temporary.client.rename_image(partial, &name.image)?;
         }
         temporary.name = None;
         Ok(())

@@ -7,6 +7,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::dependents::{ChildrenArgs, break_children, warn_if_unrecorded};
+use super::error::{Error, Result, at, other};
 use super::open::{Opened, open};
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
@@ -15,6 +16,7 @@ use crate::backend::file::host_parents;
 use crate::image::{Access, Format, OpenErrorKind, chain, rebase, unclosed_parent, vhd, vhdx};
 use crate::store::snapshots::{backed_up_image, refuse_pending};
 use crate::volume::create::child::{may_have_child, parent_identity, recover_parent};
+use crate::volume::error::VolumeError;
 use crate::volume::formats;
 use crate::volume::rules::dependents::{self, Dependents};
 
@@ -38,31 +40,27 @@ pub(super) struct RebaseArgs {
 }
 
 /// No option gives the parent's format, but it must be the image's.
-fn open_parent(args: &RebaseArgs) -> Result<Opened, String> {
+fn open_parent(args: &RebaseArgs) -> Result<Opened> {
     let format =
         HostFile::open(&args.parent, Access::ReadOnly).ok().and_then(|it| formats::presume(&it).ok());
-    open(&args.parent, format, Access::ReadOnly, &args.image.parents).map_err(|refused| refused.message)
+    open(&args.parent, format, Access::ReadOnly, &args.image.parents)
 }
 
 /// Rejects a parent whose chain contains the image. Call before taking the image's write lock, which would
 /// prevent opening that chain.
-fn check_no_parent_cycle(args: &RebaseArgs) -> Result<(), String> {
+fn check_no_parent_cycle(args: &RebaseArgs) -> Result {
     let image = args.image.open(Access::ReadOnly)?;
     let parent = open_parent(args)?;
     let (ancestors, _) = chain::ancestors(parent.format, &parent.file, &parent.lineage);
     if parent.key == image.key || ancestors.iter().any(|member| image.host.is_at(Path::new(&member.label))) {
-        return Err(args.image.failed(format_args!(
-            "{} cannot be its parent: the chain would contain a loop",
-            args.parent.display()
-        )));
+        return Err(args.image.failed(Error::Loop(args.parent.clone())));
     }
     Ok(())
 }
 
-pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String> {
+pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result {
     let image = &args.image;
-    let failed = |e: &dyn std::fmt::Display| image.failed(e);
-    let of_parent = |e: &dyn std::fmt::Display| format!("{}: {e}", args.parent.display());
+    let name = &args.parent.display();
     // An unsafe rebase may be needed before recovery can run.
     if !args.unchecked {
         refuse_pending(&args.parent)?;
@@ -71,50 +69,46 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
     check_no_parent_cycle(args)?;
     let opened = image.open(Access::ReadWrite)?;
     let format = opened.format;
-    let info = format.inspect(&opened.file).map_err(|e| failed(&e))?;
+    let info = format.inspect(&opened.file).map_err(|e| image.failed(e))?;
     if info.parent.is_none() {
-        return Err(failed(&"it has no parent"));
+        return Err(VolumeError::NoParent(image.path.clone()).into());
     }
     let parent = open_parent(args)?;
     if parent.format != format {
-        return Err(of_parent(&format_args!(
-            "a {} image cannot be the parent of a {format} image: the formats must match",
-            parent.format
-        )));
+        return Err(at(name)(Error::ParentFormat { parent: parent.format, child: format }));
     }
-    let base = parent.disk(Access::ReadOnly).map_err(|e| of_parent(&e))?;
+    let base = parent.disk(Access::ReadOnly).map_err(at(name))?;
     may_have_child(&args.parent, format, base.chain_depth())?;
     let geometry = base.geometry();
     if geometry.logical_block != info.logical_sector || geometry.size > info.virtual_size {
-        return Err(of_parent(&format_args!(
-            "its {} bytes in sectors of {} do not match the disk's {} bytes in sectors of {}",
-            geometry.size, geometry.logical_block, info.virtual_size, info.logical_sector
-        )));
+        let parent = (geometry.size, geometry.logical_block);
+        return Err(at(name)(Error::ParentGeometry {
+            parent,
+            child: (info.virtual_size, info.logical_sector),
+        }));
     }
     let id = parent_identity(&args.parent, format, &parent.file)?;
-    let backing = chain::Backing::new(format, &*parent.file, args.parent.display(), base.clone())
-        .map_err(|e| of_parent(&e))?;
+    let backing =
+        chain::Backing::new(format, &*parent.file, args.parent.display(), base.clone()).map_err(at(name))?;
     let is_cancelled = || stop.load(Ordering::Relaxed);
-    let linkage =
-        unclosed_parent::linkage(format, &parent.file, &*base, &is_cancelled).map_err(|e| of_parent(&e))?;
+    let linkage = unclosed_parent::linkage(format, &parent.file, &*base, &is_cancelled).map_err(at(name))?;
     let fingerprint = || vhd::fingerprint(&backing, vhd::Checksum::Now, &is_cancelled);
-    let fingerprint = (format == Format::Vhd).then(fingerprint).transpose().map_err(|e| of_parent(&e))?;
+    let fingerprint = (format == Format::Vhd).then(fingerprint).transpose().map_err(at(name))?;
     let folder = image.path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let record = host_parents::record(&args.parent, folder, id).map_err(|e| of_parent(&e))?;
+    let record = host_parents::record(&args.parent, folder, id).map_err(at(name))?;
     let accepted = format.link(&opened.file).ok().flatten().map(|link| link.ids).unwrap_or_default();
     let is_same_parent = accepted.contains(&id);
     let (before, _) = chain::ancestors(format, &opened.file, &opened.lineage);
     let backups =
         before.iter().map(|member| &member.label).take_while(|file| backed_up_image(file.as_ref()).is_some());
     if let Some(snapshot) = backups.last().filter(|_| args.unchecked && !is_same_parent) {
-        return Err(failed(&format_args!(
-            "its earlier writes are in {snapshot}, the snapshot of a backup, and would be lost; rebase that file instead"
-        )));
+        return Err(image.failed(Error::BackupParent(snapshot.clone())));
     }
     // The identity of a VHD, or of a VHDX that was not closed, does not determine its content.
     let is_same_content = is_same_parent
         && unclosed_parent::recorded(&accepted).is_none_or(|old| Some(old) == linkage)
-        && (format != Format::Vhd || vhd::accepts_parent(&*opened.file, &backing).map_err(|e| failed(&e))?);
+        && (format != Format::Vhd
+            || vhd::accepts_parent(&*opened.file, &backing).map_err(|e| image.failed(e))?);
     if args.unchecked && !is_same_content {
         args.children.allow_change(&opened.host, format)?;
         // Also if no child was found, because some cannot be recorded.
@@ -125,27 +119,25 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result<(), String>
             .protect_rewrite(&image.path, opened.format, &opened.file)
             .map_err(|e| image.failed(e))?;
     }
-    dependents::record(&args.parent, id, &image.path).map_err(|e| e.to_string())?;
+    dependents::record(&args.parent, id, &image.path).map_err(other)?;
     warn_if_unrecorded(&args.parent, format, &image.path);
     let mut taken = 0;
     if !args.unchecked {
         let disk = opened.disk_for_maintenance().map_err(|e| match e.kind() {
-            OpenErrorKind::ParentNeeded => {
-                failed(&format_args!("{e}. Without the old parent only --unsafe is possible"))
-            }
-            _ => failed(&e),
+            OpenErrorKind::ParentNeeded => image.failed(Error::NoOldParent(e.into())),
+            _ => image.failed(e),
         })?;
         let size = disk.geometry().size;
         let done = work::with_progress(size, stop, |progress| rebase::take_over(&*disk, &*base, progress));
-        disk.close().map_err(|e| failed(&e))?;
-        taken = done.map_err(|e| failed(&e))?;
+        disk.close().map_err(|e| image.failed(e))?;
+        taken = done.map_err(|e| image.failed(e))?;
     }
     let relinked = match format {
         Format::Vhd => vhd::relink(&*opened.file, &record, fingerprint),
         Format::Vhdx => vhdx::relink(&opened.file, &record, linkage, &opened.environment),
         _ => format.set_parent(&opened.file, &record, &opened.environment),
     };
-    relinked.map_err(|e| failed(&e))?;
+    relinked.map_err(|e| image.failed(e))?;
     if let Some(old) = before.first().filter(|_| !is_same_parent)
         && let Ok(old_id) = format.identity(&old.file)
     {

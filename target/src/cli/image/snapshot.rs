@@ -9,6 +9,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::dependents::ChildrenArgs;
+use super::error::{Error, Result, at, other};
 use super::open::Opened;
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
@@ -37,7 +38,7 @@ pub(super) struct SnapshotArgs {
     output: OutputArgs,
 }
 
-pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result<(), String> {
+pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result {
     let image = &args.image;
     let opened = image.open(Access::ReadWrite)?;
     let path = image.real()?;
@@ -88,7 +89,7 @@ pub(super) struct ResetArgs {
     output: OutputArgs,
 }
 
-pub(super) fn reset(args: &ResetArgs, stop: &AtomicBool) -> Result<(), String> {
+pub(super) fn reset(args: &ResetArgs, stop: &AtomicBool) -> Result {
     let image = &args.image;
     let opened = image.open(Access::ReadWrite)?;
     let path = image.real()?;
@@ -120,7 +121,7 @@ pub(super) struct MergeArgs {
     output: OutputArgs,
 }
 
-pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
+pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result {
     let image = &args.image;
     let opened = image.open(Access::ReadWrite)?;
     let path = image.real()?;
@@ -130,8 +131,8 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     Dependents::default()
         .protect_rewrite(&image.path, opened.format, &opened.file)
         .map_err(|e| image.failed(e))?;
-    let file = opened.folders.writable(&parent).map_err(|e| e.to_string())?;
-    let id = opened.format.identity(&file.file).map_err(|e| format!("{}: {e}", parent.display()))?;
+    let file = opened.folders.writable(&parent).map_err(other)?;
+    let id = opened.format.identity(&file.file).map_err(at(parent.display()))?;
     args.children.allow(
         &parent,
         Dependents::default().protect_merge(&parent, opened.format, id, &path, args.replace),
@@ -140,10 +141,7 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     let lock = Arc::clone(&file.file);
     let lineage = Lineage::new(Arc::clone(&file.parents));
     if args.replace && !can_be_renamed(&parent, &path) {
-        return Err(image.failed(format_args!(
-            "{} is on another file system or mount and cannot be renamed over it; merge without --replace, or move the files to one file system first",
-            parent.display()
-        )));
+        return Err(image.failed(Error::OtherMount(parent)));
     }
     dependents::record_directory(&real_name(&parent), folder_of(&real_name(&path)))
         .map_err(|e| image.failed(e))?;
@@ -165,10 +163,9 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result<(), String> {
     }
     dependents::unrecord(&parent, id, &path);
     if args.replace {
-        let failed = |e: std::io::Error| format!("{}: {e}", parent.display());
-        let grandparent = prepare_rename((&parent, &path), &opened, &lock, &lineage)
-            .map_err(|e| format!("{}: {e}", parent.display()))?;
-        if let Some(file) = lock.host_file().map_err(failed)? {
+        let grandparent =
+            prepare_rename((&parent, &path), &opened, &lock, &lineage).map_err(at(parent.display()))?;
+        if let Some(file) = lock.host_file().map_err(at(parent.display()))? {
             imitate(&file, &path);
             mark::inherit(&file, &path);
         }
@@ -196,17 +193,17 @@ fn prepare_rename(
     opened: &Opened,
     file: &Arc<dyn BlockFile>,
     lineage: &Lineage,
-) -> Result<Option<(PathBuf, Uuid)>, String> {
+) -> Result<Option<(PathBuf, Uuid)>> {
     let (ancestors, _) = chain::ancestors(opened.format, file, lineage);
     let Some(parent) = ancestors.first() else { return Ok(None) };
-    let id = opened.format.identity(&parent.file).map_err(|e| e.to_string())?;
+    let id = opened.format.identity(&parent.file).map_err(other)?;
     let parent = Path::new(&parent.label);
     let changes_directory = real_name(folder_of(old)) != real_name(folder_of(new));
     if changes_directory || dependents::record_file(parent, id, old).exists() {
-        dependents::record(parent, id, new).map_err(|e| e.to_string())?;
+        dependents::record(parent, id, new).map_err(other)?;
     }
     if changes_directory {
-        let locator = host_parents::record(parent, folder_of(new), id).map_err(|e| e.to_string())?;
+        let locator = host_parents::record(parent, folder_of(new), id).map_err(other)?;
         let relinked = match opened.format {
             Format::Vhd => vhd::set_parent_path(&**file, &locator),
             _ => vhdx::link(file).and_then(|link| {
@@ -214,7 +211,7 @@ fn prepare_rename(
                 vhdx::relink(file, &locator, checksum, &opened.environment)
             }),
         };
-        relinked.map_err(|e| e.to_string())?;
+        relinked.map_err(other)?;
     }
     Ok(Some((parent.into(), id)))
 }

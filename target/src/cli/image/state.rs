@@ -9,11 +9,13 @@ use lunkeep_common::text::escape;
 use serde_json::json;
 
 use super::OutputArgs;
+use super::error::{Result, at, other};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::cli::tgt;
 use crate::gateway::offline::{self, Leftover};
 use crate::settings::config;
+use crate::settings::error::SettingError;
 use crate::settings::paths::is_remote;
 use crate::store::StateLocation;
 use crate::volume::change::state;
@@ -127,10 +129,11 @@ enum Command {
     },
 }
 
-fn pool(text: &str) -> Result<ImageName, String> {
-    format!("{text}/*")
-        .parse()
-        .map_err(|_| format!("{text:?} is not of the form rbd:POOL or rbd:POOL/NAMESPACE"))
+fn pool(text: &str) -> Result<ImageName, SettingError> {
+    format!("{text}/*").parse().map_err(|_| SettingError::Syntax {
+        text: text.into(),
+        form: "of the form rbd:POOL or rbd:POOL/NAMESPACE",
+    })
 }
 
 fn write_new(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
@@ -145,13 +148,11 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
 }
 
 /// The disks that the arguments of `reset` name, and the location of their state.
-fn disks_of(images: &[PathBuf], state: Option<&Path>) -> Result<(Vec<PathBuf>, StateLocation), String> {
+fn disks_of(images: &[PathBuf], state: Option<&Path>) -> Result<(Vec<PathBuf>, StateLocation)> {
     let given = state.map(|folder| StateLocation::Folder(folder.into()));
     match images {
         [file] if file.extension().is_some_and(|it| it == "toml") => {
-            let parser =
-                config::Parser { variable: &|name| std::env::var(name).ok(), allow_short_secrets: true };
-            let spec = parser.load(file).map_err(|error| error.to_string())?;
+            let spec = config::load(file, true).map_err(other)?;
             let images = spec.images().map(|lun| lun.path.clone()).filter(|path| !is_remote(path));
             Ok((images.collect(), given.unwrap_or(spec.state.clone())))
         }
@@ -164,22 +165,25 @@ fn earlier_state(kept: &[PathBuf]) -> String {
     if kept.is_empty() { String::new() } else { format!("; its earlier state is in {}", kept.join(" and ")) }
 }
 
-pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
+pub(super) fn run(StateArgs { command }: &StateArgs) -> Result {
     let done = |image: &ImageName, common: &Common, text: &str| {
         common.output.say(&json!({ "file": image.to_string() }), format_args!("{image}: {text}"))
     };
     match command {
         Command::Move { from, image, state, output } => {
             let location = state.clone().map_or(StateLocation::BesideImage, StateLocation::Folder);
-            let kept = state::give(from, image, &location).map_err(|e| e.to_string())?;
+            let kept = state::give(from, image, &location).map_err(other)?;
             let text = format!("{}: state moved{}", image.display(), earlier_state(&kept));
             output.say(&json!({ "file": image.to_string_lossy(), "kept": kept }), escape(text))
         }
         Command::Reset { images, state, tgtd, output } => {
             let (images, location) = disks_of(images, state.as_deref())?;
             let kept = match tgtd {
-                Some(port) => images.iter().map(|it| tgt::reset(*port, it).map(|()| Vec::new())).collect(),
-                None => state::reset(&images, &location).map_err(|e| e.to_string()),
+                Some(port) => images
+                    .iter()
+                    .map(|it| tgt::reset(*port, it).map(|()| Vec::new()).map_err(other))
+                    .collect(),
+                None => state::reset(&images, &location).map_err(other),
             }?;
             let disks = images.iter().zip(&kept);
             let line = |(image, kept): (&PathBuf, &Vec<_>)| {
@@ -196,14 +200,13 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
             output.say(&json!({ "images": Vec::from_iter(disks.map(entry)) }), text)
         }
         Command::Export { image, file, common } => {
-            let bytes = offline::export(&common.ceph.config(), image).map_err(|e| format!("{image}: {e}"))?;
-            write_new(file, &bytes).map_err(|e| format!("{}: {e}", file.display()))?;
+            let bytes = offline::export(&common.ceph.config(), image).map_err(at(image))?;
+            write_new(file, &bytes).map_err(at(file.display()))?;
             done(image, common, "state exported")
         }
         Command::Restore { image, file, force, common } => {
-            let bytes = read(file).map_err(|e| format!("{}: {e}", file.display()))?;
-            offline::restore(&common.ceph.config(), image, &bytes, *force)
-                .map_err(|e| format!("{image}: {e}"))?;
+            let bytes = read(file).map_err(at(file.display()))?;
+            offline::restore(&common.ceph.config(), image, &bytes, *force).map_err(at(image))?;
             done(
                 image,
                 common,
@@ -211,19 +214,19 @@ pub(super) fn run(StateArgs { command }: &StateArgs) -> Result<(), String> {
             )
         }
         Command::Adopt { image, common } => {
-            offline::adopt(&common.ceph.config(), image).map_err(|e| format!("{image}: {e}"))?;
+            offline::adopt(&common.ceph.config(), image).map_err(at(image))?;
             done(image, common, "it has the identity and reservations of its original")
         }
         Command::Release { image, target, common } => {
-            offline::release(&common.ceph.config(), image, target).map_err(|e| format!("{image}: {e}"))?;
+            offline::release(&common.ceph.config(), image, target).map_err(at(image))?;
             done(image, common, "other disks may have its LUN numbers")
         }
         Command::Ungroup { image, common } => {
-            offline::ungroup(&common.ceph.config(), image).map_err(|e| format!("{image}: {e}"))?;
+            offline::ungroup(&common.ceph.config(), image).map_err(at(image))?;
             done(image, common, "any server may serve it")
         }
         Command::Prune { pool, check, common } => {
-            let found = offline::prune(&common.ceph.config(), pool, *check).map_err(|e| e.to_string())?;
+            let found = offline::prune(&common.ceph.config(), pool, *check).map_err(other)?;
             let line = |Leftover { id, kept }: &Leftover| match kept {
                 Some(reason) => format!("{id}: kept: {reason}"),
                 None => format!("{id}: {}", if *check { "would be removed" } else { "removed" }),

@@ -21,12 +21,12 @@ fn parse(args: &[&str], paths: &[&Path]) -> Command {
 }
 
 fn execute(args: &[&str], paths: &[&Path]) -> Result<(), String> {
-    match parse(args, paths) {
+    let done = match parse(args, paths) {
         Command::Create(args) => create::create(&args, &AtomicBool::new(false)),
         Command::Info(args) => info::run(&args),
         Command::Check(args) => match check::check(&args) {
             check::CheckExit::Sound => Ok(()),
-            other => Err(format!("{other:?}")),
+            other => return Err(format!("{other:?}")),
         },
         Command::Convert(args) => convert::convert(&args, &AtomicBool::new(false)),
         Command::Map(args) => tools::map(&args),
@@ -41,7 +41,8 @@ fn execute(args: &[&str], paths: &[&Path]) -> Result<(), String> {
         Command::Measure(args) => measure::measure(&args, &AtomicBool::new(false)),
         Command::Forget(args) => dependents::forget(&args),
         Command::State(_) => unreachable!("`image state` is tested with Ceph, not here"),
-    }
+    };
+    done.map_err(|error| error.to_string())
 }
 
 fn names(folder: &Path) -> Vec<PathBuf> {
@@ -124,7 +125,7 @@ fn interrupted_convert_leaves_no_file() {
     let (from, to) = (folder.path().join("a.raw"), folder.path().join("b.vhd"));
     std::fs::write(&from, vec![1; 1 << 20]).unwrap();
     let Command::Convert(args) = parse(&["convert"], &[&from, &to]) else { panic!("not a convert") };
-    let error = convert::convert(&args, &AtomicBool::new(true)).unwrap_err();
+    let error = convert::convert(&args, &AtomicBool::new(true)).unwrap_err().to_string();
     assert!(error.contains("interrupted"), "{error}");
     assert_eq!(names(folder.path()), [from]);
 }
@@ -258,17 +259,17 @@ fn interrupted_commands_change_nothing() {
     let Command::Create(args) = parse(&["create", "--size=1M", "--fixed"], &[&path("a.vhd")]) else {
         panic!()
     };
-    assert!(create::create(&args, &stopped).unwrap_err().contains("interrupted"));
+    assert!(create::create(&args, &stopped).unwrap_err().to_string().contains("interrupted"));
     assert!(names(folder.path()).is_empty());
     execute(&["create", "--size=1M"], &[&path("a.vhdx")]).unwrap();
     let Command::Snapshot(args) = parse(&["snapshot"], &[&path("a.vhdx")]) else { panic!() };
-    assert!(snapshot::snapshot(&args, &stopped).unwrap_err().contains("interrupted"));
+    assert!(snapshot::snapshot(&args, &stopped).unwrap_err().to_string().contains("interrupted"));
     assert_eq!(names(folder.path()), [path("a.vhdx")]);
     execute(&["snapshot"], &[&path("a.vhdx")]).unwrap();
     write(&path("a.vhdx"), 0, &[1; 512]);
     let before = std::fs::read(path("a.vhdx")).unwrap();
     let Command::Reset(args) = parse(&["reset"], &[&path("a.vhdx")]) else { panic!() };
-    assert!(snapshot::reset(&args, &stopped).unwrap_err().contains("interrupted"));
+    assert!(snapshot::reset(&args, &stopped).unwrap_err().to_string().contains("interrupted"));
     assert!(std::fs::read(path("a.vhdx")).unwrap() == before);
     assert_eq!(names(folder.path()).len(), 2);
 }

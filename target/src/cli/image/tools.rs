@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::dependents::ChildrenArgs;
+use super::error::{self, Cause, Error, Result, at};
 use super::open::{Opened, ParentArgs, SourceArgs, open};
 use super::{OutputArgs, bytes, work};
 use crate::cli::output;
@@ -31,9 +32,8 @@ pub(super) struct ImageArg {
 }
 
 impl ImageArg {
-    pub(super) fn open(&self, access: Access) -> Result<Opened, String> {
-        let opened =
-            open(&self.path, self.format, access, &self.parents).map_err(|refused| refused.message)?;
+    pub(super) fn open(&self, access: Access) -> Result<Opened> {
+        let opened = open(&self.path, self.format, access, &self.parents)?;
         if (opened.format, access) == (Format::Qcow2, Access::ReadWrite) {
             return Err(self.failed(qcow2::not_writable()));
         }
@@ -41,15 +41,15 @@ impl ImageArg {
     }
 
     /// The image's path with a symbolic link resolved, so that the file is replaced and not the link.
-    pub(super) fn real(&self) -> Result<PathBuf, String> {
+    pub(super) fn real(&self) -> Result<PathBuf> {
         if self.path.is_symlink() {
             return self.path.canonicalize().map_err(|e| self.failed(e));
         }
         Ok(self.path.clone())
     }
 
-    pub(super) fn failed(&self, e: impl std::fmt::Display) -> String {
-        format!("{}: {e}", self.path.display())
+    pub(super) fn failed(&self, error: impl Into<Cause>) -> Error {
+        at(self.path.display())(error)
     }
 }
 
@@ -66,12 +66,8 @@ struct InputArg {
 }
 
 impl InputArg {
-    fn read(&self, stop: &AtomicBool) -> Result<Source, String> {
+    fn read(&self, stop: &AtomicBool) -> Result<Source> {
         self.source.read(&self.path, (self.format, "-f "), None, stop)
-    }
-
-    fn failed(&self, e: impl std::fmt::Display) -> String {
-        format!("{}: {e}", self.path.display())
     }
 }
 
@@ -92,15 +88,14 @@ struct Run {
     own: bool,
 }
 
-pub(super) fn map(args: &MapArgs) -> Result<(), String> {
-    let failed = |e: &dyn std::fmt::Display| args.image.failed(e);
+pub(super) fn map(args: &MapArgs) -> Result {
     let source = args.image.read(&AtomicBool::new(false))?;
     let disk = &source.disk;
     let mut runs = Vec::new();
     tools::map(&**disk, |e| runs.push(Run { start: e.offset, length: e.length, data: e.mapped, own: e.own }))
-        .map_err(|e| failed(&e))?;
+        .map_err(at(args.image.path.display()))?;
     if args.output.json {
-        return output::json(&runs);
+        return Ok(output::json(&runs)?);
     }
     for run in runs {
         let what = if run.data { "data" } else { "zero" };
@@ -125,21 +120,21 @@ pub(super) struct CompareArgs {
     output: OutputArgs,
 }
 
-pub(super) fn compare(args: &CompareArgs, stop: &AtomicBool) -> Result<(), String> {
+pub(super) fn compare(args: &CompareArgs, stop: &AtomicBool) -> Result {
     let first = args.image.read(stop)?;
     let other = args.image.source.read(&args.other, (args.other_format, "-F "), None, stop)?;
     let (a, b) = (&*first.disk, &*other.disk);
     let sizes = (a.geometry().size, b.geometry().size);
     let found = work::with_progress(sizes.0.max(sizes.1), stop, |progress| tools::compare(a, b, progress));
-    let found = found.map_err(|e| e.to_string())?;
+    let found = found.map_err(error::other)?;
     let document = json!({
         "equal": found.is_none(), "first_difference": found, "virtual_sizes": [sizes.0, sizes.1],
     });
-    if let Some(at) = found {
+    if let Some(offset) = found {
         if args.output.json {
             output::json(&document)?;
         }
-        return Err(format!("the content differs first at byte {at}"));
+        return Err(Error::Differs(offset));
     }
     let more = match sizes.0 == sizes.1 {
         true => String::new(),
@@ -157,13 +152,13 @@ pub(super) struct DigestArgs {
     output: OutputArgs,
 }
 
-pub(super) fn digest(args: &DigestArgs, stop: &AtomicBool) -> Result<(), String> {
+pub(super) fn digest(args: &DigestArgs, stop: &AtomicBool) -> Result {
     let image = &args.image;
     let source = image.read(stop)?;
     let disk = &*source.disk;
     let size = disk.geometry().size;
     let digest = work::with_progress(size, stop, |progress| tools::digest(disk, progress));
-    let text = data_encoding::HEXLOWER.encode(&digest.map_err(|e| image.failed(e))?);
+    let text = data_encoding::HEXLOWER.encode(&digest.map_err(at(image.path.display()))?);
     args.output.say(
         &json!({ "file": image.path, "digest": text, "virtual_size": size }),
         format_args!("{text}  {}", image.path.display()),
@@ -187,48 +182,40 @@ pub(super) struct ResizeArgs {
     output: OutputArgs,
 }
 
-pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result<(), String> {
+pub(super) fn resize(args: &ResizeArgs, stop: &AtomicBool) -> Result {
     let image = &args.image;
-    let failed = |e: &dyn std::fmt::Display| image.failed(e);
     let opened = image.open(Access::ReadWrite)?;
     // The children need not be invalidated: a resize only adds or removes zeros, so any child that still
     // opens afterwards has unchanged content.
     args.children.allow_change(&opened.host, opened.format)?;
     refuse_pending(&image.path)?;
     if let (true, NewSize::Absolute(size)) = (args.shrink, args.size) {
-        opened.format.undo_shrink(&opened.file, size).map_err(|e| failed(&e))?;
+        opened.format.undo_shrink(&opened.file, size).map_err(|e| image.failed(e))?;
     }
     // Open the image with all its parents, so that a broken chain fails before the resize starts.
-    let disk = opened.disk(Access::ReadWrite).map_err(|e| failed(&e))?;
+    let disk = opened.disk(Access::ReadWrite).map_err(|e| image.failed(e))?;
     let old = disk.geometry().size;
     let size = args.size.of(old);
     let mut cut = Ok(None);
     if size < old {
         if !args.shrink {
-            let (old, new) = (bytes(old), bytes(size));
-            return Err(failed(&format_args!(
-                "{new} is less than the current size of {old}; use --shrink to allow that"
-            )));
+            return Err(image.failed(Error::Smaller { old, new: size }));
         }
         let (parents, _) = chain::ancestors(opened.format, &opened.file, &opened.lineage);
         if let Some(parent) = parents.first().filter(|parent| parent.info.virtual_size > size) {
-            return Err(failed(&format_args!(
-                "a child must be at least as large as its parent, and {} has {}",
-                parent.label,
-                bytes(parent.info.virtual_size)
-            )));
+            let size = parent.info.virtual_size;
+            return Err(image.failed(Error::SmallerThanParent { parent: parent.label.clone(), size }));
         }
         cut = work::with_progress(old, stop, |progress| tools::shrinkable(&*disk, size, progress));
     }
-    disk.close().map_err(|e| failed(&e))?;
+    disk.close().map_err(|e| image.failed(e))?;
     drop(disk);
-    if let Some(at) = cut.map_err(|e| failed(&e))? {
-        return Err(failed(&format_args!("shrinking would discard data at byte {at}; nothing was changed")));
+    if let Some(offset) = cut.map_err(|e| image.failed(e))? {
+        return Err(image.failed(Error::WouldDiscard(offset)));
     }
-    opened.format.resize(&opened.file, size, &opened.environment).map_err(|e| failed(&e))?;
+    opened.format.resize(&opened.file, size, &opened.environment).map_err(|e| image.failed(e))?;
     if opened.format == Format::Raw {
-        keep_raw_length(&opened.host, old, size)
-            .map_err(|e| failed(&format_args!("it was resized, but {e}")))?;
+        keep_raw_length(&opened.host, old, size).map_err(|e| image.failed(Error::AfterResize(e.into())))?;
     }
     args.output.say(
         &json!({ "file": image.path, "virtual_size": size, "previous_virtual_size": old }),
@@ -248,7 +235,7 @@ pub(super) struct CompactArgs {
     output: OutputArgs,
 }
 
-pub(super) fn compact(args: &CompactArgs, stop: &AtomicBool) -> Result<(), String> {
+pub(super) fn compact(args: &CompactArgs, stop: &AtomicBool) -> Result {
     use std::os::unix::fs::MetadataExt;
     let image = &args.image;
     let sizes = || {
@@ -263,12 +250,7 @@ pub(super) fn compact(args: &CompactArgs, stop: &AtomicBool) -> Result<(), Strin
     // Open the image with all its parents, so that a broken chain fails before compaction starts.
     let disk = opened.disk_for_maintenance().map_err(|e| image.failed(e))?;
     if !disk.geometry().thin {
-        return Err(image.failed(match opened.format {
-            Format::Raw => {
-                "its storage supports neither hole punching nor discard, so no space can be reclaimed"
-            }
-            _ => "a fixed disk cannot be compacted; convert it to a dynamic one",
-        }));
+        return Err(image.failed(if opened.format == Format::Raw { Error::NoHoles } else { Error::Fixed }));
     }
     let size = disk.geometry().size;
     let done = match args.quick {

@@ -9,31 +9,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use indicatif::{ProgressBar, ProgressStyle};
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 
+use super::error::Result;
 use crate::volume::error::VolumeError;
 use crate::volume::source::{Progress, Report};
 
 /// Runs `work` with a flag that SIGINT and SIGTERM set.
-///
-/// # Errors
-/// Returns the error of `work`, or of installing the signal handlers.
-pub(super) fn run(work: impl FnOnce(&AtomicBool) -> Result<(), String>) -> Result<(), String> {
+pub(super) fn run(work: impl FnOnce(&AtomicBool) -> Result) -> Result {
     let stop = Arc::new(AtomicBool::new(false));
     // Let a second Ctrl-C kill the process, in case the work hangs. Do not do this for SIGTERM, which often
     // arrives twice, for example from timeout(1).
-    signal_hook::flag::register_conditional_default(SIGINT, stop.clone())
-        .map_err(|error| error.to_string())?;
+    signal_hook::flag::register_conditional_default(SIGINT, stop.clone())?;
     for signal in [SIGINT, SIGTERM] {
-        signal_hook::flag::register(signal, stop.clone()).map_err(|error| error.to_string())?;
+        signal_hook::flag::register(signal, stop.clone())?;
     }
     // Handle SIGXFSZ, so that exceeding the file size limit fails the write instead of killing the process.
-    signal_hook::flag::register(SIGXFSZ, Arc::default()).map_err(|error| error.to_string())?;
+    signal_hook::flag::register(SIGXFSZ, Arc::default())?;
     work(&stop)
 }
 
 /// Checks for cancellation one last time before `path` is created.
-///
-/// # Errors
-/// Fails if `stop` is set.
 pub(super) fn unless_stopped(stop: &AtomicBool, path: &Path) -> Result<(), VolumeError> {
     if stop.load(Ordering::Relaxed) {
         return Err(VolumeError::Cancelled(path.into()));
@@ -42,7 +36,7 @@ pub(super) fn unless_stopped(stop: &AtomicBool, path: &Path) -> Result<(), Volum
 }
 
 /// A progress bar, hidden unless standard error is a terminal.
-pub(super) fn progress_bar(size: u64) -> ProgressBar {
+fn progress_bar(size: u64) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }

@@ -1,129 +1,200 @@
 //! The arguments of `serve`, and their conversion to a `ServeSpec`.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, Parser};
 use lunkeep_common::config::{ConfigError, Problem};
+use lunkeep_common::login::chap::ChapAlgorithm;
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::scsi::Lun;
 
+use super::connect::windows_secret_note;
+use crate::ceph::ImageName;
+use crate::cli::access_flags::AccessFlags;
+use crate::cli::ceph_flags::CephFlags;
 use crate::image::{DiskFormat, advice};
-use crate::server::config::Settings;
-use crate::settings::access::AccessLists as _;
-use crate::settings::access::AccessRules;
-use crate::settings::disk_flag::DiskFlag;
+use crate::iscsi::single_path::NamePattern;
+use crate::server::config::{Announce, PortalConfig, Settings};
+use crate::settings::ceph::group_name;
+use crate::settings::error::SettingError;
+use crate::settings::io::{self, Engine};
 use crate::settings::lun::LunSettings;
-use crate::settings::model::{LunSource, ServeSpec, TargetSpec, WebSpec};
+use crate::settings::model::{LunSource, RULE_FLAGS, RULE_KEYS, ServeSpec, TargetSpec, WebSpec};
 use crate::settings::paths::is_remote;
 use crate::settings::spec::{
-    Announce, Authentication, Control, Credential, PortalSpec, default_portals, parse_listen, parse_web,
+    Authentication, Control, Credential, default_portals, parse_announce, parse_listen, parse_web,
 };
 use crate::settings::token::Token;
-use crate::settings::{config, name, secret};
+use crate::settings::{access, config, portal_addresses, secret};
 use crate::store::StateLocation;
-use crate::topology::access::Selector;
+use crate::topology::sources::Sources;
+
+/// The flags that a configuration file excludes, by their clap IDs.
+const INSTEAD_OF_FILE: [&str; 11] = [
+    "announce",
+    "iqn",
+    "no_force_aptpl",
+    "single_path",
+    "chap_user",
+    "chap_secret_file",
+    "allow_initiator",
+    "allow_from",
+    "allow_anyone",
+    "others",
+    "login",
+];
 
 /// The flags of `serve`.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Parser)]
 #[command(group = ArgGroup::new("what").args(["config", "disk"]))]
 #[command(group = ArgGroup::new("needed").args(["config", "disk", "state", "control"]).multiple(true).required(true))]
-pub struct ServeArgs {
+pub(in crate::cli) struct ServeArgs {
     /// Configuration file in TOML (docs/reference/configuration.md)
-    #[arg(value_name = "CONFIG.toml")]
-    pub config: Option<PathBuf>,
+    #[arg(value_name = "CONFIG.toml", conflicts_with_all = INSTEAD_OF_FILE)]
+    pub(in crate::cli) config: Option<PathBuf>,
 
     /// An image to serve as the next LUN, with options such as size=10G or ro (--help lists them)
     #[arg(long, value_name = "PATH[,OPTIONS]")]
-    pub disk: Vec<DiskFlag>,
+    disk: Vec<LunSettings>,
 
     /// Address to listen on, in place of those in CONFIG.toml; port 0 picks a free one [default: port 3260
     /// of all addresses, or of loopback without an access rule]
     #[arg(long, value_name = "ADDR[:PORT]", value_parser = parse_listen)]
-    pub listen: Vec<SocketAddr>,
+    listen: Vec<SocketAddr>,
 
     /// Portal address to report to initiators, for NAT and virtual machines
-    #[arg(long, value_name = "HOST[:PORT]", conflicts_with = "config")]
-    pub announce: Option<Announce>,
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = parse_announce)]
+    announce: Option<Announce>,
 
     /// Target name [default: generated once, then kept]
-    #[arg(long, value_name = "NAME", conflicts_with = "config", value_parser = IscsiName::foreign)]
-    pub iqn: Option<IscsiName>,
+    #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
+    iqn: Option<IscsiName>,
 
     /// Directory for the server's own files, and for the state of disks that cannot have IMAGE.lunkeep, such as block devices
     #[arg(long, value_name = "DIR")]
-    pub state: Option<PathBuf>,
+    state: Option<PathBuf>,
 
     /// Control socket, for `lunkeep-target ctl` [default: control.sock in the state directory, or in IMAGE.lunkeep of the first
     /// image]
     #[arg(long, value_name = "PATH")]
-    pub control: Option<PathBuf>,
+    control: Option<PathBuf>,
 
     /// Disable the control socket
     #[arg(long, conflicts_with = "control")]
-    pub no_control: bool,
+    no_control: bool,
 
     /// Also serve the control API, metrics and the status page at this address; requires a token [default port: 9260]
     #[arg(long, value_name = "ADDR[:PORT]", value_parser = parse_web, requires = "web_token_file")]
-    pub web: Option<SocketAddr>,
+    web: Option<SocketAddr>,
 
     /// File containing the token, at least 16 characters
     #[arg(long, value_name = "FILE", requires = "web")]
-    pub web_token_file: Option<PathBuf>,
+    web_token_file: Option<PathBuf>,
 
     /// Allow fault injection with `lunkeep-target ctl fault`, for testing
     #[arg(long)]
-    pub allow_faults: bool,
+    allow_faults: bool,
 
     /// Discard persistent reservations made without APTPL when the server stops [default: keep all; see docs/reference/reservations.md]
-    #[arg(long, conflicts_with = "config")]
-    pub no_force_aptpl: bool,
+    #[arg(long)]
+    no_force_aptpl: bool,
 
     /// Directory that may contain parent images, in addition to the image's own; may be repeated
     #[arg(long, value_name = "DIR")]
-    pub parent_dir: Vec<PathBuf>,
+    parent_dir: Vec<PathBuf>,
 
-    /// CHAP user name that initiators log in with
-    #[arg(long, value_name = "NAME", requires = "chap_secret_file", conflicts_with = "config")]
-    pub chap_user: Option<String>,
+    #[command(flatten)]
+    access: AccessFlags,
 
-    /// File containing the CHAP secret
-    #[arg(long, value_name = "FILE", requires = "chap_user", conflicts_with = "config")]
-    pub chap_secret_file: Option<PathBuf>,
+    /// CHAP algorithms that initiators may choose from: md5, sha1, sha256, sha3-256 [default: all]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = io::chap_algorithm)]
+    chap_algorithms: Vec<ChapAlgorithm>,
 
-    /// Initiator that may log in; may be repeated. Without an access rule, only this host may
-    #[arg(long, value_name = "NAME", conflicts_with = "config", value_parser = IscsiName::foreign)]
-    pub allow_initiator: Vec<IscsiName>,
+    /// Accept CHAP secrets of fewer than 12 bytes, as tgt and LIO do; for tests
+    #[arg(long)]
+    allow_short_secrets: bool,
+
+    /// File containing a second, read-only token for --web, for Prometheus and the status page
+    #[arg(long, value_name = "FILE", requires = "web")]
+    web_read_token_file: Option<PathBuf>,
+
+    /// I/O engine; auto uses io_uring if it is available [default: auto]
+    #[arg(long, value_name = "ENGINE", env = "LUNKEEP_IO_ENGINE")]
+    io_engine: Option<Engine>,
+
+    /// Memory for data in flight across all sessions; at least 256M [default: 1G]
+    #[arg(long, value_name = "SIZE", value_parser = io::memory_budget)]
+    memory_budget: Option<u64>,
+
+    /// Run as one of several gateways that serve the same RBD images and target name. NAME must be unique
+    /// among them
+    #[arg(long, value_name = "NAME")]
+    gateway: Option<String>,
+
+    /// Store the target configuration in Ceph, shared with the other gateways. Locally configured targets are
+    /// used only if the group has no targets yet
+    #[arg(long, value_name = "rbd:POOL/NAME", value_parser = group_name)]
+    group: Option<ImageName>,
+
+    /// Initiator without multipath: redirect its logins to the gateway that owns its LUNs. NAME may end in *;
+    /// may be repeated
+    #[arg(long, value_name = "NAME")]
+    single_path: Vec<NamePattern>,
+
+    #[command(flatten)]
+    ceph: CephFlags,
 
     /// Only check the configuration, images and state
     #[arg(long)]
-    pub check: bool,
+    pub(in crate::cli) check: bool,
 
     /// Print one line of JSON when ready, or the result of --check
     #[arg(long)]
-    pub json: bool,
+    pub(in crate::cli) json: bool,
 
     /// error, warn, info, debug, trace, or a filter such as lunkeep_target::iscsi=debug
     #[arg(long, value_name = "LEVEL", env = "LUNKEEP_LOG", default_value = "info")]
-    pub log: String,
+    pub(in crate::cli) log: String,
 }
 
 impl ServeArgs {
-    /// Builds the settings from the flags and the configuration file.
-    pub(crate) fn settings(&self, allow_short_secrets: bool) -> Result<ServeSpec, String> {
+    /// Builds and validates the settings, at the start and at each reload.
+    pub(in crate::cli) fn settings(&self) -> Result<ServeSpec, SettingError> {
         let mut spec = match &self.config {
-            Some(path) => {
-                let variable = &|name: &str| std::env::var(name).ok();
-                config::Parser { variable, allow_short_secrets }
-                    .load(path)
-                    .map_err(|error| mistaken_disk(path).unwrap_or(error).to_string())?
-            }
-            None => self.spec_of_flags(allow_short_secrets)?,
+            Some(path) => config::load(path, self.allow_short_secrets)
+                .map_err(|error| mistaken_disk(path).unwrap_or(error))?,
+            None => self.spec_of_flags()?,
         };
+        self.override_keys(&mut spec)?;
+        if spec.web.as_ref().is_some_and(|web| web.read_token.as_ref() == Some(&web.token)) {
+            return Err(SettingError::Combination(
+                "the read-only token must differ from the token that allows changes",
+            ));
+        }
+        spec.apply_ceph()?;
+        if spec.default_portals && !portal_addresses::has_ipv6() {
+            spec.portals.retain(|portal| portal.listen.is_ipv4());
+        }
+        spec.check_addresses()?;
+        // A group serves its stored targets; `launch` checks this server's own if they are the first.
+        if spec.ceph.group.is_none() {
+            spec.check_rules(self.rule_advice())?;
+        }
+        spec.images().try_for_each(|lun| spec.check_faults(lun))?;
+        spec.notes.extend(windows_secret_note(&spec));
+        Ok(spec)
+    }
+
+    pub(super) const fn rule_advice(&self) -> &'static str {
+        if self.config.is_some() { RULE_KEYS } else { RULE_FLAGS }
+    }
+
+    /// Applies the flags that can be combined with a configuration file.
+    fn override_keys(&self, spec: &mut ServeSpec) -> Result<(), SettingError> {
         if !self.listen.is_empty() {
             spec.default_portals = false;
             spec.portals = self.listen.iter().copied().map(|listen| self.portal(listen)).collect();
@@ -132,58 +203,76 @@ impl ServeArgs {
             spec.state = StateLocation::Folder(folder.clone());
         }
         if let (Some(listen), Some(file)) = (self.web, &self.web_token_file) {
-            if secret::is_exposed(file) {
-                spec.notes.push(secret::exposed_note(file));
-            }
             spec.web = Some(WebSpec { listen, token: Token::from_file(file)?, read_token: None });
         }
+        if let (Some(web), Some(file)) = (&mut spec.web, &self.web_read_token_file) {
+            web.read_token = Some(Token::from_file(file)?);
+        }
+        let files = [&self.access.chap_secret_file, &self.web_token_file, &self.web_read_token_file];
+        spec.notes.extend(files.into_iter().flatten().filter_map(|file| secret::exposure(file)));
         if self.no_control {
             spec.control = Control::Absent;
         } else if let Some(path) = &self.control {
             spec.control = Control::At(path.clone());
         }
+        if !self.chap_algorithms.is_empty() {
+            spec.chap_algorithms = self.chap_algorithms.iter().copied().collect();
+        }
         spec.faults |= self.allow_faults;
         spec.parent_dirs.extend(self.parent_dir.iter().cloned());
-        Ok(spec)
+        spec.engine = self.io_engine.unwrap_or(spec.engine);
+        spec.memory_budget = self.memory_budget.unwrap_or(spec.memory_budget);
+        spec.ceph.client = self.ceph.config().or(spec.ceph.client.clone());
+        spec.ceph.gateway = self.gateway.clone().or(spec.ceph.gateway.take());
+        spec.ceph.group = self.group.clone().or(spec.ceph.group.take());
+        Ok(())
     }
 
-    fn portal(&self, listen: SocketAddr) -> PortalSpec {
-        PortalSpec { listen, announce: self.announce.clone(), group: PortalGroupTag(1) }
+    fn portal(&self, listen: SocketAddr) -> PortalConfig {
+        PortalConfig { listen, announce: self.announce.clone(), group: PortalGroupTag(1) }
     }
 
-    fn spec_of_flags(&self, allow_short_secrets: bool) -> Result<ServeSpec, String> {
-        if self.disk.len() > usize::from(Lun::NUMBER_MAX) + 1 {
-            return Err(format!("a target has at most {} LUNs", u32::from(Lun::NUMBER_MAX) + 1));
-        }
-        let images = self.disk.iter().map(|flag| LunSource::Image(flag.0.clone().into()));
-        let luns: BTreeMap<u16, _> = (0..).zip(images).collect();
-        let mut notes = Vec::new();
-        let mut users = Vec::new();
-        if let (Some(name), Some(path)) = (&self.chap_user, &self.chap_secret_file) {
-            if name.is_empty() {
-                return Err("--chap-user needs a name".into());
-            }
-            if secret::is_exposed(path) {
-                notes.push(secret::exposed_note(path));
-            }
-            users.push(Credential { name: name.clone(), secret: secret::file(path, allow_short_secrets)? });
-        }
-        notes.extend(users.iter().filter_map(Credential::note).chain(self.iqn.as_ref().and_then(name::note)));
-        let has_target = !luns.is_empty() || self.iqn.is_some();
-        if !has_target && (!users.is_empty() || !self.allow_initiator.is_empty()) {
-            return Err("--chap-user and --allow-initiator need a target: add --disk or --iqn".into());
-        }
-        let access = AccessRules::of_names(Authentication::chap(users, None)?, self.allow_initiator.clone());
-        notes.extend(access.entries.keys().filter_map(Selector::note));
-        let target = TargetSpec { name: self.iqn.clone(), luns, access, ..TargetSpec::default() };
+    fn spec_of_flags(&self) -> Result<ServeSpec, SettingError> {
+        let target = self.target()?;
         Ok(ServeSpec {
             portals: default_portals().into_iter().map(|portal| self.portal(portal.listen)).collect(),
-            targets: has_target.then_some(target).into_iter().collect(),
-            allow_short_secrets,
+            notes: target.iter().flat_map(TargetSpec::notes).collect(),
+            targets: target.into_iter().collect(),
+            discovery_sources: Sources(self.access.allow_from.clone()),
+            single_path: self.single_path.clone(),
+            allow_short_secrets: self.allow_short_secrets,
             settings: Settings { force_aptpl: !self.no_force_aptpl, ..Settings::default() },
-            notes,
             ..ServeSpec::default()
         })
+    }
+
+    fn target(&self) -> Result<Option<TargetSpec>, SettingError> {
+        let flags = &self.access;
+        if self.disk.is_empty() && self.iqn.is_none() {
+            let rule = "--chap-user, --allow-initiator, --allow-from, --allow-anyone, --others and --login need a target: add --disk or --iqn";
+            let is_needed = flags.has_rule() || flags.login.is_some();
+            return if is_needed { Err(SettingError::Combination(rule)) } else { Ok(None) };
+        }
+        if self.disk.len() > usize::from(Lun::NUMBER_MAX) + 1 {
+            return Err(SettingError::TooManyLuns);
+        }
+        let mut users = Vec::new();
+        if let (Some(name), Some(path)) = (&flags.chap_user, &flags.chap_secret_file) {
+            users.push(Credential::new(name, secret::file(path, self.allow_short_secrets)?)?);
+        }
+        let authentication = Authentication::chap(users, None)?;
+        Ok(Some(TargetSpec {
+            name: self.iqn.clone(),
+            luns: (0..).zip(self.disk.iter().cloned().map(LunSource::Image)).collect(),
+            access: access::rules(
+                authentication,
+                flags.allow_initiator.clone(),
+                flags.allow_from.clone(),
+                flags.others(),
+            ),
+            login: flags.login.clone().unwrap_or_default(),
+            ..TargetSpec::default()
+        }))
     }
 }
 
@@ -212,18 +301,10 @@ fn is_binary(path: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
 
-    #[derive(Parser)]
-    struct Serve {
-        #[command(flatten)]
-        args: ServeArgs,
-    }
-
     fn args(line: &str) -> Result<ServeArgs, clap::Error> {
-        Serve::try_parse_from(["serve"].into_iter().chain(line.split_whitespace())).map(|serve| serve.args)
+        ServeArgs::try_parse_from(["serve"].into_iter().chain(line.split_whitespace()))
     }
 
     fn image(lun: &LunSource) -> &LunSettings {
@@ -233,7 +314,7 @@ mod tests {
 
     #[test]
     fn disks_are_numbered_in_order() {
-        let spec = args("--disk a.vhdx,size=1G --disk b.img,ro").unwrap().settings(false).unwrap();
+        let spec = args("--disk a.vhdx,size=1G --disk b.img,ro").unwrap().settings().unwrap();
         let [target] = &spec.targets[..] else { panic!("expected exactly one target") };
         let luns: Vec<_> = target
             .luns
@@ -243,8 +324,7 @@ mod tests {
         assert_eq!(luns, [(0, "a.vhdx", false), (1, "b.img", true)]);
         assert_eq!((target.name.clone(), target.access.clone()), (None, AccessRules::default()));
         assert!(spec.default_portals);
-        let listen: Vec<_> = spec.portals.iter().map(|portal| portal.listen.to_string()).collect();
-        assert_eq!(listen, ["0.0.0.0:3260", "[::]:3260"]);
+        assert_eq!(spec.portals[0].listen.to_string(), "0.0.0.0:3260");
     }
 
     #[test]
@@ -258,7 +338,7 @@ mod tests {
         .unwrap();
         let spec = args(&format!("{} --listen 127.0.0.1:0 --state other", file.display()))
             .unwrap()
-            .settings(false)
+            .settings()
             .unwrap();
         assert_eq!(spec.portals.len(), 1);
         assert_eq!(spec.portals[0].listen.to_string(), "127.0.0.1:0");
@@ -275,7 +355,7 @@ mod tests {
              --announce storage.example",
             file.display()
         );
-        let spec = args(&line).unwrap().settings(false).unwrap();
+        let spec = args(&line).unwrap().settings().unwrap();
         let target = &spec.targets[0];
         assert_eq!(target.name.as_ref().unwrap().as_str(), "iqn.2026-11.org.example:a");
         assert!(
@@ -295,6 +375,9 @@ mod tests {
             "--disk a,size=x",
             "lab.toml --disk a",
             "lab.toml --iqn iqn.2026-11.org.example:a",
+            "lab.toml --allow-anyone",
+            "lab.toml --allow-from 192.0.2.0/24",
+            "lab.toml --chap-user alice",
             "--disk a --iqn \x7f",
             "--listen 127.0.0.1:0",
             "--disk a --listen localhost:3260",

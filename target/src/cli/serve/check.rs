@@ -55,14 +55,14 @@ pub(super) fn run(spec: &ServeSpec, config: Option<&Path>, json: bool) -> Exit {
     notes.iter().for_each(output::note);
     notes.extend(spec.notes.iter().cloned());
     errors.iter().map(LunError::lines).for_each(output::error_lines);
-    spec.io_config().err().iter().for_each(output::error);
-    let errors: Vec<String> = errors.iter().map(ToString::to_string).chain(spec.io_config().err()).collect();
+    let engine = spec.io_config().err().map(|error| error.to_string());
+    engine.iter().for_each(output::error);
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).chain(engine).collect();
     let exit = if errors.is_empty() { Exit::Success } else { Exit::Failure };
     if json {
         let targets = spec.targets.iter().map(Target::new).collect();
         if let Err(error) = output::json(&Document { config, targets, errors, notes: &notes }) {
-            output::error(error);
-            return Exit::Failure;
+            return Exit::Failure.with_error(error);
         }
     } else if exit == Exit::Success {
         let luns: usize = spec.targets.iter().map(|target| target.luns.len()).sum();

@@ -4,16 +4,18 @@ use std::collections::BTreeSet;
 
 use lunkeep_common::limits::CHAP_SECRET_LEN_MIN;
 use lunkeep_common::scsi::Lun;
+use lunkeep_common::text::shell;
 use serde::Serialize;
 
-use crate::image::advice::shell;
+use crate::settings::access::AccessRules;
 use crate::settings::model::ServeSpec;
-use crate::settings::spec::{Access, Authentication, LunView};
+use crate::settings::spec::Authentication;
+use crate::topology::access::Others;
 
 /// The shell commands that connect each kind of initiator to a target. The Windows commands are for
 /// PowerShell.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Connect {
+pub(super) struct Connect {
     /// Linux's open-iscsi.
     pub open_iscsi: Vec<String>,
     /// Windows's own initiator, in PowerShell as administrator.
@@ -24,7 +26,7 @@ pub(crate) struct Connect {
 
 /// The inputs from which the commands are built.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Connection<'a> {
+pub(super) struct Connection<'a> {
     /// `HOST:PORT` of the portal.
     pub portal: &'a str,
     /// The target's name.
@@ -35,8 +37,33 @@ pub(crate) struct Connection<'a> {
     pub authentication: &'a Authentication,
     /// How initiators authenticate in discovery sessions.
     pub discovery: &'a Authentication,
-    /// Who may log in.
-    pub access: &'a Access,
+    /// An initiator that may log in, if only listed ones may.
+    pub initiator: Option<&'a str>,
+}
+
+impl<'a> Connection<'a> {
+    /// The login of the first listed initiator if `access` admits only listed names, and else that of anyone.
+    pub(super) fn new(
+        portal: &'a str,
+        target: &'a str,
+        lun: u16,
+        access: &'a AccessRules,
+        discovery: &'a Authentication,
+    ) -> Self {
+        let is_list =
+            access.others == Others::Deny && access.entries.keys().all(|selector| selector.name.is_some());
+        let (selector, entry) = access.entries.first_key_value().filter(|_| is_list).unzip();
+        Self {
+            portal,
+            target,
+            lun: entry.and_then(|entry| entry.grant.luns.as_ref()?.keys().next().copied()).unwrap_or(lun),
+            authentication: entry
+                .and_then(|entry| entry.authentication.as_ref())
+                .unwrap_or(&access.authentication),
+            discovery,
+            initiator: selector.and_then(|selector| Some(selector.name.as_ref()?.as_str())),
+        }
+    }
 }
 
 /// Placeholder for a secret, which is never printed.
@@ -56,12 +83,7 @@ pub(super) fn commands_with_paths(connection: &Connection<'_>, portals: &[&str])
 
 /// The first CHAP user name and, with mutual CHAP, the target's CHAP name.
 fn names(authentication: &Authentication) -> Option<(&str, Option<&str>)> {
-    match authentication {
-        Authentication::None => None,
-        Authentication::Chap { users, mutual } => {
-            users.first().map(|user| (user.name.as_str(), mutual.as_ref().map(|own| own.name.as_str())))
-        }
-    }
+    Some((&authentication.users().first()?.name, authentication.mutual().map(|own| own.name.as_str())))
 }
 
 fn open_iscsi(c: &Connection<'_>) -> Vec<String> {
@@ -134,7 +156,7 @@ fn windows(c: &Connection<'_>, portals: &[&str]) -> Vec<String> {
 }
 
 /// A warning about secrets that are too long for the Windows initiator, if any.
-pub(crate) fn windows_secret_note(spec: &ServeSpec) -> Option<String> {
+pub(super) fn windows_secret_note(spec: &ServeSpec) -> Option<String> {
     let long =
         spec.credentials().filter(|credential| credential.secret.bytes().len() > WINDOWS_SECRET_LEN_MAX);
     let names: BTreeSet<String> = long.map(|credential| format!("{:?}", credential.name)).collect();
@@ -147,20 +169,7 @@ pub(crate) fn windows_secret_note(spec: &ServeSpec) -> Option<String> {
 }
 
 fn libiscsi(c: &Connection<'_>) -> Vec<String> {
-    let initiator = match c.access {
-        Access::Everyone => String::new(),
-        Access::Only(allowed) => allowed
-            .keys()
-            .next()
-            .map_or_else(String::new, |name| format!("--initiator-name={} ", shell(name.as_str()))),
-    };
-    let lun = match c.access {
-        Access::Only(allowed) => match allowed.values().next() {
-            Some(LunView::Map(map)) => map.keys().next().copied().unwrap_or(c.lun),
-            _ => c.lun,
-        },
-        Access::Everyone => c.lun,
-    };
+    let initiator = c.initiator.map(|name| format!("--initiator-name={} ", shell(name))).unwrap_or_default();
     let login = |authentication| {
         names(authentication).map_or_else(Default::default, |(user, own): (&str, Option<&str>)| {
             let variables = own.map_or_else(String::new, |own| {
@@ -175,7 +184,7 @@ fn libiscsi(c: &Connection<'_>) -> Vec<String> {
     let (variables, user) = login(c.discovery);
     let list = format!("{variables}iscsi-ls {initiator}{}", shell(&format!("iscsi://{user}{}", c.portal)));
     let (variables, user) = login(c.authentication);
-    let url = url(&format!("{user}{}", c.portal), c.target, lun);
+    let url = url(&format!("{user}{}", c.portal), c.target, c.lun);
     vec![list, format!("{variables}iscsi-inq {initiator}{}", shell(&url))]
 }
 
@@ -212,20 +221,9 @@ mod tests {
         Credential { name: name.into(), secret: Secret::new(Zeroizing::new(secret.into())).unwrap() }
     }
 
-    fn shown(
-        authentication: &Authentication,
-        discovery: &Authentication,
-        access: &Access,
-        portal: &str,
-    ) -> String {
-        let connect = commands(&Connection {
-            portal,
-            target: "iqn.2026-11.org.lunkeep:host:shared",
-            lun: 0,
-            authentication,
-            discovery,
-            access,
-        });
+    fn shown(access: &AccessRules, discovery: &Authentication, portal: &str) -> String {
+        let connect =
+            commands(&Connection::new(portal, "iqn.2026-11.org.lunkeep:host:shared", 0, access, discovery));
         let lines = |name: &str, lines: &[String]| format!("{name}\n{}\n", lines.join("\n"));
         lines("open-iscsi", &connect.open_iscsi)
             + &lines("windows", &connect.windows)
@@ -242,14 +240,14 @@ mod tests {
     #[test]
     fn commands_without_authentication() {
         let none = Authentication::None;
-        insta::assert_snapshot!(shown(&none, &none, &Access::Everyone, "192.168.1.10:3260"));
+        insta::assert_snapshot!(shown(&AccessRules::default(), &none, "192.168.1.10:3260"));
     }
 
     #[test]
     fn commands_for_ipv6_and_lun_map() {
         let none = Authentication::None;
-        let allowed = [("iqn.1993-08.org.debian:01:a".parse().unwrap(), LunView::Map([(3, 0)].into()))];
-        insta::assert_snapshot!(shown(&none, &none, &Access::Only(allowed.into()), "[fd00::1]:3260"));
+        let allowed = [("iqn.1993-08.org.debian:01:a".parse().unwrap(), Some([(3, 0)].into()))];
+        insta::assert_snapshot!(shown(&AccessRules::only(none.clone(), allowed), &none, "[fd00::1]:3260"));
     }
 
     #[test]
@@ -261,7 +259,7 @@ mod tests {
             Some(credential("lunkeep", "staple of the target")),
         )
         .unwrap();
-        let shown = shown(&mutual, &chap, &Access::Everyone, "192.168.1.10:3260");
+        let shown = shown(&AccessRules::open(mutual), &chap, "192.168.1.10:3260");
         assert!(!["horse", "bob's", "another", "staple"].iter().any(|word| shown.contains(word)), "{shown}");
         insta::assert_snapshot!(shown);
     }

@@ -2,28 +2,30 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use lunkeep_common::name::PortalGroupTag;
 use lunkeep_common::text::escape;
+use lunkeep_common::text::shell;
 use serde::Serialize;
 
 use super::connect::{self, Connect, Connection};
 use crate::device::DeviceType;
-use crate::image::advice::shell;
 use crate::image::{Disk as _, DiskFormat};
 use crate::server::config::PortalGroups;
+use crate::settings::access::AccessRules;
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::name;
-use crate::settings::portal_addresses::reachable;
-use crate::settings::spec::{Access, Authentication, PortalSpec};
+use crate::settings::portal_addresses::{self, reachable};
+use crate::settings::spec::Authentication;
+use crate::topology::access::{Others, Selector};
 use crate::volume::lun::{Prepared, PreparedLun, PreparedTarget};
 use lunkeep_common::config::size;
 
 /// The document that `serve --json` prints; docs/reference/output.md describes it.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct ServerInfo<F = DiskFormat> {
+pub(super) struct ServerInfo {
     /// Always `serving`.
     pub event: &'static str,
     /// Version of the program.
@@ -39,12 +41,12 @@ pub(crate) struct ServerInfo<F = DiskFormat> {
     /// The control interface over TCP, with the status page.
     pub web: Option<String>,
     /// The targets.
-    pub targets: Vec<TargetFacts<F>>,
+    pub targets: Vec<TargetFacts>,
 }
 
 /// A portal.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct PortalFacts {
+pub(super) struct PortalFacts {
     /// Address and port that it is bound to.
     pub listen: SocketAddr,
     /// Portal group tag.
@@ -55,7 +57,7 @@ pub(crate) struct PortalFacts {
 
 /// A target.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct TargetFacts<F = DiskFormat> {
+pub(super) struct TargetFacts {
     /// iSCSI name.
     pub name: String,
     /// Human-readable alias.
@@ -69,14 +71,14 @@ pub(crate) struct TargetFacts<F = DiskFormat> {
     /// The address to which logins are redirected.
     pub redirect: Option<String>,
     /// Logical units.
-    pub luns: Vec<LunFacts<F>>,
+    pub luns: Vec<LunFacts>,
     /// Commands to connect.
     pub connect: Connect,
 }
 
 /// A logical unit.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct LunFacts<F = DiskFormat> {
+pub(super) struct LunFacts {
     /// Its number.
     pub number: u16,
     /// `iscsi://HOST:PORT/NAME/NUMBER` for each address, the most useful first.
@@ -84,7 +86,7 @@ pub(crate) struct LunFacts<F = DiskFormat> {
     /// The image.
     pub path: PathBuf,
     /// Its format.
-    pub format: F,
+    pub format: DiskFormat,
     /// Size in bytes.
     pub size: u64,
     /// Logical block size in bytes.
@@ -105,26 +107,26 @@ pub(crate) struct LunFacts<F = DiskFormat> {
 
 /// The endpoints of the control interface.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Endpoints<'a> {
+pub(super) struct Endpoints<'a> {
     /// The socket.
     pub socket: Option<&'a Path>,
     /// The TCP listener.
     pub web: Option<SocketAddr>,
 }
 
-impl<F> ServerInfo<F> {
-    /// Describes `prepared`, served on `portals` (each with its bound address). `interfaces` are the host's
-    /// addresses.
-    pub(crate) fn of(
+impl ServerInfo {
+    /// Describes `prepared`, whose portals are bound to the addresses `bound`.
+    pub(super) fn of(
         prepared: &Prepared,
         spec: &ServeSpec,
-        portals: &[(PortalSpec, SocketAddr)],
-        interfaces: &[IpAddr],
+        bound: &[SocketAddr],
         doors: Endpoints<'_>,
-        format: fn(DiskFormat) -> F,
     ) -> Self {
-        let portals: Vec<_> = portals
+        let interfaces = &portal_addresses::of_host();
+        let portals: Vec<_> = spec
+            .portals
             .iter()
+            .zip(bound)
             .map(|(spec, bound)| PortalFacts {
                 listen: *bound,
                 group: spec.group.0,
@@ -158,7 +160,7 @@ impl<F> ServerInfo<F> {
                 Some(first) if spec.default_portals => vec![first.as_str()],
                 _ => paths(target, &portals),
             };
-            target_facts(target, discovery, &addresses, &paths, format)
+            target_facts(target, &wanted.access, discovery, &addresses, &paths)
         };
         let targets = prepared.targets.iter().zip(&spec.targets).map(facts_of).collect();
         Self {
@@ -197,57 +199,48 @@ fn paths<'a>(target: &PreparedTarget, portals: &'a [PortalFacts]) -> Vec<&'a str
     paths
 }
 
-fn target_facts<F>(
+fn target_facts(
     target: &PreparedTarget,
+    access: &AccessRules,
     discovery: &Authentication,
     addresses: &[String],
     paths: &[&str],
-    format: fn(DiskFormat) -> F,
-) -> TargetFacts<F> {
+) -> TargetFacts {
     let name = name::shown(&target.name);
-    let connection = Connection {
-        portal: addresses.first().map_or("", String::as_str),
-        target: name,
-        lun: target.luns.keys().next().copied().unwrap_or(0),
-        authentication: &target.authentication,
-        discovery,
-        access: &target.access,
-    };
+    let lun = target.luns.keys().next().copied().unwrap_or(0);
+    let connection =
+        Connection::new(addresses.first().map_or("", String::as_str), name, lun, access, discovery);
     TargetFacts {
         name: name.to_owned(),
         alias: target.alias.clone(),
-        authentication: authentication(&target.authentication),
-        initiators: match &target.access {
-            Access::Everyone => None,
-            Access::Only(allowed) => Some(allowed.keys().map(ToString::to_string).collect()),
-        },
+        authentication: authentication(connection.authentication),
+        initiators: (access.others == Others::Deny).then(|| access.entries.keys().map(initiator).collect()),
         portal_groups: match &target.portal_groups {
             PortalGroups::All => None,
             PortalGroups::Only(groups) => Some(groups.iter().map(|group| group.0).collect()),
         },
         redirect: target.redirect.as_ref().map(|redirect| redirect.to.to_string()),
-        luns: target
-            .luns
-            .iter()
-            .map(|(number, lun)| lun_facts(name, *number, lun, addresses, format(lun.format)))
-            .collect(),
+        luns: target.luns.iter().map(|(number, lun)| lun_facts(name, *number, lun, addresses)).collect(),
         connect: connect::commands_with_paths(&connection, paths),
     }
 }
 
-fn lun_facts<F>(
-    target: &str,
-    number: u16,
-    lun: &PreparedLun,
-    addresses: &[String],
-    format: F,
-) -> LunFacts<F> {
+/// An entry of the access list. A name alone is not quoted.
+fn initiator(selector: &Selector) -> String {
+    selector
+        .name
+        .as_ref()
+        .filter(|_| selector.from.is_empty())
+        .map_or(selector.to_string(), ToString::to_string)
+}
+
+fn lun_facts(target: &str, number: u16, lun: &PreparedLun, addresses: &[String]) -> LunFacts {
     let geometry = lun.disk.geometry();
     LunFacts {
         number,
         urls: addresses.iter().map(|address| connect::url(address, target, number)).collect(),
         path: lun.path.clone(),
-        format,
+        format: lun.format,
         size: geometry.size,
         block_size: lun.logical_block(),
         thin: geometry.thin && lun.properties().device_type == DeviceType::Disk,
@@ -259,7 +252,7 @@ fn lun_facts<F>(
     }
 }
 
-impl<F: fmt::Display> fmt::Display for ServerInfo<F> {
+impl fmt::Display for ServerInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for target in &self.targets {
             writeln!(f, "{target}")?;
@@ -284,7 +277,7 @@ impl<F: fmt::Display> fmt::Display for ServerInfo<F> {
     }
 }
 
-impl<F: fmt::Display> fmt::Display for TargetFacts<F> {
+impl fmt::Display for TargetFacts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "Target {}", self.name)?;
         if let Some(alias) = &self.alias {
@@ -318,7 +311,7 @@ impl<F: fmt::Display> fmt::Display for TargetFacts<F> {
     }
 }
 
-impl<F: fmt::Display> fmt::Display for LunFacts<F> {
+impl fmt::Display for LunFacts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let url = self.urls.first().map_or("", String::as_str);
         let flags = [
@@ -347,7 +340,7 @@ mod tests {
 
     #[test]
     fn control_socket_path_is_quoted() {
-        let facts: ServerInfo = ServerInfo {
+        let facts = ServerInfo {
             event: "serving",
             version: "",
             pid: 1,

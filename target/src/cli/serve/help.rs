@@ -56,7 +56,7 @@ const GROUPS: &[Group] = &[
     },
 ];
 
-pub(super) fn arrange(serve: Command) -> Command {
+pub(in crate::cli) fn arrange(serve: Command) -> Command {
     let mut serve = serve
         .help_template(TEMPLATE)
         .override_usage("lunkeep-target serve [OPTIONS] [CONFIG.toml]")

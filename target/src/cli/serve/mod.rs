@@ -2,16 +2,15 @@
 
 mod args;
 mod check;
-pub(crate) mod connect;
-pub(crate) mod facts;
+mod connect;
+mod facts;
 pub(super) mod help;
-mod io;
 mod known_disks;
-mod log;
-pub(crate) mod notify;
+mod notify;
 mod resources;
 mod signals;
 
+use std::fmt::Display;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -20,10 +19,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::text::escape;
+use lunkeep_common::text::shell;
 use tokio_util::sync::CancellationToken;
+use tracing_subscriber::EnvFilter;
 
-pub use args::ServeArgs;
-pub(super) use io::IoArgs;
+pub(super) use args::ServeArgs;
 use signals::{Hangups, Signals};
 
 use self::facts::{Endpoints, ServerInfo};
@@ -33,26 +33,27 @@ use super::{Exit, output};
 use crate::http::listen::ControlSocket;
 use crate::http::registry;
 use crate::http::web::WebListener;
-use crate::image::advice::shell;
 use crate::image::disk::is_out_of_space;
 use crate::limits::LOGOUT_SECONDS;
 use crate::manager::configuration::Reader;
 use crate::manager::gateway::config_store::ConfigStore;
 use crate::manager::gateway::known::KnownRecords;
 use crate::manager::state::{ConfigSource, Manager};
-use crate::server::{ShutdownReport, StartError};
+use crate::server::config::IoEngine;
+use crate::server::{Server, ShutdownReport, StartError};
 use crate::settings::control_socket::ControlError;
-use crate::settings::model::{RULE_FLAGS, RULE_KEYS, ServeSpec, TargetSpec};
+use crate::settings::io::Engine;
+use crate::settings::model::{RULE_KEYS, ServeSpec};
 use crate::settings::paths::folder_of;
-use crate::settings::portal_addresses;
-use crate::settings::spec::{Control, PortalSpec};
+use crate::settings::spec::Control;
 use crate::store::files::descriptors;
+use crate::store::known_disks::KnownDisks;
 use crate::store::{StateLocation, runtime};
 use crate::tasks;
-use crate::topology::access::Others;
 use crate::volume::create::clone;
 use crate::volume::error::CloseError;
 use crate::volume::lun::{FailedLuns, Prepared, gateway_of};
+use crate::volume::open::server_config::server_config;
 
 /// How long shutdown waits for the I/O of sessions that did not log out.
 const GRACE: Duration = Duration::from_secs(5);
@@ -70,18 +71,9 @@ const EARLY_FLUSH: Duration = Duration::from_secs(20);
 const FIRST_WAIT_REPORT: Duration = Duration::from_secs(2);
 const NEXT_WAIT_REPORT: Duration = Duration::from_secs(10);
 
-/// Runs `serve`.
-pub fn run(args: &ServeArgs) -> Exit {
-    launch(Launch::of(args.clone(), IoArgs::default()))
-}
-
 /// How to run a server, for `serve` and `tgtd`.
 pub(super) struct Launch {
-    log: String,
-    /// The configuration file, which SIGHUP rereads and changes are saved to.
-    config: Option<PathBuf>,
-    check: bool,
-    json: bool,
+    args: ServeArgs,
     /// Reads the settings, at the start and at each reload.
     pub(super) read: Reader,
     /// Receives the manager once the server runs.
@@ -89,93 +81,58 @@ pub(super) struct Launch {
 }
 
 impl Launch {
-    pub(super) fn of(args: ServeArgs, io_args: IoArgs) -> Self {
-        let (log, config, check, json) = (args.log.clone(), args.config.clone(), args.check, args.json);
-        Self {
-            log,
-            config,
-            check,
-            json,
-            read: Box::new(move || read(&args, &io_args)),
-            started: Box::new(drop),
-        }
+    pub(super) fn of(args: ServeArgs) -> Self {
+        Self { args: args.clone(), read: Box::new(move || Ok(args.settings()?)), started: Box::new(drop) }
     }
 }
 
-pub(super) fn launch(args: Launch) -> Exit {
-    if let Err(error) = log::start(&args.log) {
-        output::error(error);
-        return Exit::Usage;
-    }
-    let mut spec = match (args.read)() {
-        Ok(read) => read,
-        Err(error) => {
-            output::error_lines(error);
-            return Exit::Usage;
-        }
-    };
-    let group = match ConfigStore::join(&mut spec) {
-        Ok(group) => group,
-        Err(error) => {
-            output::error_lines(error);
-            return Exit::Failure;
-        }
-    };
-    if group.as_ref().is_some_and(ConfigStore::is_new)
-        && let Err(error) = spec.check_rules(rule_advice(args.config.is_some()))
-    {
-        output::error_lines(error);
-        return Exit::Usage;
+pub(super) fn launch(launch: Launch) -> Exit {
+    try_launch(launch).unwrap_or_else(|exit| exit)
+}
+
+fn try_launch(launch: Launch) -> Result<Exit, Exit> {
+    let args = &launch.args;
+    start_log(&args.log)?;
+    let mut spec = (launch.read)().map_err(|error| Exit::Usage.with_error_lines(error))?;
+    let group = ConfigStore::join(&mut spec).map_err(|error| Exit::Failure.with_error_lines(error))?;
+    if group.as_ref().is_some_and(ConfigStore::is_new) {
+        spec.check_rules(args.rule_advice()).map_err(|error| Exit::Usage.with_error_lines(error))?;
     }
     spec.notes.iter().for_each(output::note);
     if spec.chooses_portals() {
         note_closed_targets(&spec, args.config.is_some());
     }
     if args.check {
-        return check::run(&spec, args.config.as_deref(), args.json);
+        return Ok(check::run(&spec, args.config.as_deref(), args.json));
     }
     // Check the I/O engine before any image is created.
-    if let Err(error) = spec.io_config() {
-        output::error(error);
-        return Exit::Failure;
-    }
+    spec.io_config().map_err(failed)?;
     raise_open_files();
     // Reserve the spare file descriptors before opening any image, so that they get low numbers and stay
     // usable even if RLIMIT_NOFILE is lowered later.
     descriptors::reserve();
-    let runtime = match resources::runtime() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            output::error(resources::advise(format!("cannot start the worker threads: {error}"), &spec));
-            return Exit::Failure;
-        }
-    };
-    let exit = runtime.block_on(serve(Arc::new(spec), group, args));
+    let runtime = resources::runtime().map_err(|error| {
+        failed(resources::advise(format!("cannot start the worker threads: {error}"), &spec))
+    })?;
+    let exit = runtime.block_on(serve(Arc::new(spec), group, launch));
     // Hung I/O must not keep the process from exiting.
     runtime.shutdown_background();
     exit
 }
 
-/// Reads the settings from the flags and the configuration file.
-fn read(args: &ServeArgs, io_args: &IoArgs) -> Result<ServeSpec, String> {
-    let mut spec = args.settings(io_args.allow_short_secrets)?;
-    io_args.apply(&mut spec)?;
-    spec.apply_ceph()?;
-    if spec.default_portals && !portal_addresses::has_ipv6() {
-        spec.portals.retain(|portal| portal.listen.is_ipv4());
-    }
-    spec.check_addresses()?;
-    // A group serves its stored targets; `launch` checks this server's own if they are the first.
-    if spec.ceph.group.is_none() {
-        spec.check_rules(rule_advice(args.config.is_some()))?;
-    }
-    spec.images().try_for_each(|lun| spec.check_faults(lun))?;
-    spec.notes.extend(connect::windows_secret_note(&spec));
-    Ok(spec)
+fn failed(error: impl Display) -> Exit {
+    Exit::Failure.with_error(error)
 }
 
-const fn rule_advice(has_file: bool) -> &'static str {
-    if has_file { RULE_KEYS } else { RULE_FLAGS }
+fn start_log(filter: &str) -> Result<(), Exit> {
+    let crates = ["image", "protocol", "engine", "volume"];
+    let filter = EnvFilter::try_new(lunkeep_console::log::complete_filter(filter, "lunkeep_target", &crates))
+        .map_err(|error| {
+            Exit::Usage.with_error(format_args!(
+                "--log {filter:?}: {error}; write error, warn, info, debug or trace"
+            ))
+        })?;
+    lunkeep_console::log::start(filter, false).map_err(|error| Exit::Usage.with_error(error))
 }
 
 fn note_closed_targets(spec: &ServeSpec, has_file: bool) {
@@ -205,8 +162,7 @@ async fn open(
                 // Cancel any running copy of a golden image, and give it time to remove its partial file.
                 clone::set_cancelled(true);
                 drop(tokio::time::timeout(CANCEL_TIMEOUT, opening).await);
-                output::error("stopped by a signal before anything was served");
-                return Err(Exit::Failure);
+                return Err(failed("stopped by a signal before anything was served"));
             }
         };
         let opened = opened.map_err(|error| error.to_string()).and_then(|it| it.map_err(|e| e.lines()));
@@ -228,69 +184,40 @@ async fn open(
                 }
                 *spec = Arc::new(newer);
             }
-            (_, Err(error)) => {
-                output::error_lines(resources::advise(error, spec));
-                return Err(Exit::Failure);
-            }
+            (_, Err(error)) => return Err(Exit::Failure.with_error_lines(resources::advise(error, spec))),
             (Err(error), Ok((prepared, _))) => {
                 output::error(error);
                 return Err(close(Closing::Prepared(prepared), None, signals).await);
             }
         }
     }
-    output::error("the group's configuration keeps changing; start this gateway again later");
-    Err(Exit::Failure)
+    Err(failed("the group's configuration keeps changing; start this gateway again later"))
 }
 
-async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, args: Launch) -> Exit {
-    let mut signals = match Signals::new(args.config.is_none()) {
-        Ok(signals) => signals,
-        Err(error) => {
-            output::error(format_args!("cannot install signal handlers: {error}"));
-            return Exit::Failure;
-        }
-    };
+async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, launch: Launch) -> Result<Exit, Exit> {
+    let Launch { args, read, started } = launch;
+    let no_handler = |error| failed(format_args!("cannot install signal handlers: {error}"));
+    let mut signals = Signals::new(args.config.is_none()).map_err(no_handler)?;
     // Install the handler before the slow steps, so that an early SIGHUP does not kill the process.
-    let hangups = match args.config.as_ref().map(|_| Hangups::new()).transpose() {
-        Ok(hangups) => hangups,
-        Err(error) => {
-            output::error(format_args!("cannot install signal handlers: {error}"));
-            return Exit::Failure;
-        }
-    };
+    let hangups = args.config.as_ref().map(|_| Hangups::new()).transpose().map_err(no_handler)?;
     clone::set_cancelled(false);
-    let (prepared, failed) = match open(&mut spec, group.as_ref(), &mut signals).await {
-        Ok(opened) => opened,
-        Err(exit) => return exit,
-    };
+    let (prepared, failed_luns) = open(&mut spec, group.as_ref(), &mut signals).await?;
     let spec = &spec;
     prepared.notes.iter().for_each(output::note);
     resources::warn_of_low_limits(spec);
-    let control = match bind_control(spec, &prepared) {
-        Ok(control) => control,
-        Err(error) => {
-            output::error(error);
-            return close(Closing::Prepared(prepared), None, &mut signals).await;
-        }
+    let starting = async {
+        let control = bind_control(spec, &prepared).map_err(failed)?;
+        let web = match &spec.web {
+            Some(web) => Some(WebListener::bind(web.listen).await.map_err(failed)?),
+            None => None,
+        };
+        let mut record = known_disks::Record::load(spec);
+        let shared_records = KnownRecords::read(spec, &prepared, &mut record.saved).await;
+        let server = start(spec, &prepared, record.saved.clone()).await?;
+        Ok::<_, Exit>((control, web, record, shared_records, server))
     };
-    let web = match &spec.web {
-        None => None,
-        Some(web) => match WebListener::bind(web.listen).await {
-            Ok(web) => Some(web),
-            Err(error) => {
-                output::error(error);
-                return close(Closing::Prepared(prepared), None, &mut signals).await;
-            }
-        },
-    };
-    let mut record = known_disks::Record::load(spec);
-    let shared_records = KnownRecords::read(spec, &prepared, &mut record.saved).await;
-    let server = match io::start(spec, &prepared, record.saved.clone()).await {
-        Ok(server) => server,
-        Err(error) => {
-            output::error(error);
-            return close(Closing::Prepared(prepared), None, &mut signals).await;
-        }
+    let Ok((control, web, record, shared_records, server)) = starting.await else {
+        return Err(close(Closing::Prepared(prepared), None, &mut signals).await);
     };
     let last_save = record.keep(&server.handle());
     let at = control.as_ref().map(ControlSocket::path);
@@ -304,12 +231,12 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, args: Launc
     });
     let doors = Endpoints { socket: at, web: web.as_ref().map(WebListener::address) };
     announce(spec, &prepared, &server.portals(), doors, args.json);
-    let source = ConfigSource { read: args.read, file: args.config, group };
+    let source = ConfigSource { read, file: args.config, group };
     let manager =
         Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), source);
-    *manager.inventory.failed() = failed;
+    *manager.inventory.failed() = failed_luns;
     let manager = Arc::new(manager);
-    (args.started)(manager.clone());
+    started(manager.clone());
     if let Err(error) = manager.start_monitor() {
         tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");
     }
@@ -355,14 +282,32 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, args: Launc
     };
     let failure = stop(ending, signals.next()).await;
     if failure == Some(Exit::Killed) {
-        return Exit::Killed;
+        return Err(Exit::Killed);
     }
     let exit = close(Closing::Served(manager), failure, &mut signals).await;
     // Stop feeding the watchdog only after the images are closed, because the final flush may be slow.
     if let Some(alive) = alive {
         alive.abort();
     }
-    exit
+    Ok(exit)
+}
+
+/// Starts the server and applies each LUN's I/O rate limits.
+async fn start(spec: &ServeSpec, prepared: &Prepared, known: KnownDisks) -> Result<Server, Exit> {
+    if let Some(error) = (spec.engine == Engine::Auto).then(IoEngine::io_uring_error).flatten() {
+        tracing::info!(%error, "io_uring is unavailable; using threads for I/O");
+    }
+    let targets = || spec.targets.iter().zip(&prepared.targets);
+    let mut setup = server_config(spec, prepared, known).map_err(failed)?;
+    setup.tracks_ejected = true;
+    let server = Server::start_with(setup, spec.io_config().map_err(failed)?).await;
+    let server = server.map_err(|error| failed(explain(&error, spec.is_tgtd)))?;
+    for (wanted, target) in targets() {
+        for (number, lun) in wanted.images().filter(|(number, _)| target.luns.contains_key(number)) {
+            server.handle().set_io_limits(&target.name, number, lun.io().limits).map_err(failed)?;
+        }
+    }
+    Ok(server)
 }
 
 /// Pings the service manager's watchdog as long as the runtime schedules tasks and the LUN list can be
@@ -445,9 +390,10 @@ async fn close(closing: Closing, failure: Option<Exit>, signals: &mut Signals) -
         Closing::Served(manager) => manager.close(),
     });
     let closed = tokio::select! {
-        closed = work => report_closed(closed.map_err(|error| error.to_string())),
-        () = signals.next() => killed(),
-    };
+            closed = work => closed.map_or_else(
+    |error| failed(format_args!("closing the images failed: {error}")), |unclosed| report_closed(&unclosed)),
+            () = signals.next() => killed(),
+        };
     match failure {
         Some(failure) => failure,
         None if never_served && closed == Exit::Success => Exit::Failure,
@@ -457,17 +403,7 @@ async fn close(closing: Closing, failure: Option<Exit>, signals: &mut Signals) -
 
 /// Prints the startup report, and publishes the portals to the gateway groups.
 fn announce(spec: &ServeSpec, prepared: &Prepared, bound: &[SocketAddr], doors: Endpoints<'_>, json: bool) {
-    let portals: Vec<(PortalSpec, SocketAddr)> =
-        spec.portals.iter().cloned().zip(bound.iter().copied()).collect();
-    let mut facts =
-        ServerInfo::of(prepared, spec, &portals, &portal_addresses::of_host(), doors, |format| format);
-    // If the access rules restrict source addresses, report the rules from `spec`, because `prepared` has
-    // only the initiator names.
-    for (shown, TargetSpec { access, .. }) in facts.targets.iter_mut().zip(&spec.targets) {
-        if access.others == Others::Deny && access.entries.keys().any(|selector| !selector.from.is_empty()) {
-            shown.initiators = Some(access.entries.keys().map(ToString::to_string).collect());
-        }
-    }
+    let facts = ServerInfo::of(prepared, spec, bound, doors);
     let reachable: Vec<String> = facts.portals.iter().flat_map(|portal| portal.addresses.clone()).collect();
     let luns = prepared.targets.iter().flat_map(|target| target.luns.values());
     luns.filter_map(|lun| gateway_of(lun)).for_each(|gateway| gateway.set_portals(reachable.clone()));
@@ -498,25 +434,15 @@ async fn stop(
 }
 
 /// Reports the images that could not be closed.
-fn report_closed(closed: Result<Vec<(PathBuf, CloseError)>, String>) -> Exit {
-    match closed {
-        Ok(failed) if failed.is_empty() => Exit::Success,
-        Ok(failed) => {
-            for (path, error) in failed {
-                output::error(format_args!("{}: {error}", path.display()));
-            }
-            Exit::Failure
-        }
-        Err(error) => {
-            output::error(format_args!("closing the images failed: {error}"));
-            Exit::Failure
-        }
+fn report_closed(unclosed: &[(PathBuf, CloseError)]) -> Exit {
+    for (path, error) in unclosed {
+        output::error(format_args!("{}: {error}", path.display()));
     }
+    if unclosed.is_empty() { Exit::Success } else { Exit::Failure }
 }
 
 fn killed() -> Exit {
-    output::error("stopped immediately by a second signal; unflushed writes may be lost");
-    Exit::Killed
+    Exit::Killed.with_error("stopped immediately by a second signal; unflushed writes may be lost")
 }
 
 /// Formats a start error, with advice.
@@ -557,9 +483,8 @@ mod tests {
 
     #[test]
     fn image_close_error_gives_failure_exit_code() {
-        assert_eq!(report_closed(Ok(vec![])), Exit::Success);
-        assert_eq!(report_closed(Ok(vec![("a.vhdx".into(), CloseError::Gone)])), Exit::Failure);
-        assert_eq!(report_closed(Err("gone".into())), Exit::Failure);
+        assert_eq!(report_closed(&[]), Exit::Success);
+        assert_eq!(report_closed(&[("a.vhdx".into(), CloseError::Gone)]), Exit::Failure);
     }
 
     #[test]

@@ -4,12 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
-use super::error::{Error, Result};
+use super::error::Result;
 use crate::cli::ctl::client::Client;
 use crate::manager::health::Status;
 
@@ -39,7 +38,7 @@ impl Api {
     }
 
     fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        serde_json::from_slice(&self.0.ask(Method::GET, path, Vec::new())?).map_err(Error::invalid)
+        Ok(self.0.get(path)?)
     }
 
     /// Sends a GET for `path` that selects `target`, or discovery if `target` is `None`.
@@ -51,7 +50,7 @@ impl Api {
     }
 
     pub(super) fn post(&self, path: &str, body: &impl Serialize) -> Result<()> {
-        self.0.ask(Method::POST, path, serde_json::to_vec(body).map_err(Error::invalid)?)?;
+        self.0.post::<IgnoredAny>(path, body)?;
         Ok(())
     }
 

@@ -84,7 +84,7 @@ impl Unit {
 
     /// The LUN's settings with its identity applied.
     fn options(&self) -> Result<LunSettings> {
-        self.parameters.complete().map_err(Error::Invalid)
+        self.parameters.complete().map_err(Error::invalid)
     }
 
     fn failed(&self, error: impl Display) -> Error {
@@ -137,7 +137,7 @@ impl Unit {
         if !new.settings.removable && (!new.online || medium.is_some()) {
             return Err(Error::unsupported("only a removable LUN can be offline; set removable=1 first"));
         }
-        let (before, after) = (self.options()?, new.complete().map_err(Error::Invalid)?);
+        let (before, after) = (self.options()?, new.complete().map_err(Error::invalid)?);
         let lun = format!("{target}/{}", self.number);
         if new.online && !served.has_medium && medium.is_none() {
             api.post("/v1/luns/insert", &json!({ "lun": lun }))?;

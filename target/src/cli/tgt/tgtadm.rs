@@ -48,10 +48,11 @@ pub(super) fn run(arguments: &[OsString]) -> ExitCode {
 }
 
 /// Has the daemon on the control port `port` make the backing store `image` a new disk.
-pub(in crate::cli) fn reset(port: u16, image: &Path) -> Result<(), String> {
+pub(in crate::cli) fn reset(port: u16, image: &Path) -> io::Result<()> {
     let request = Call { arguments: Vec::new(), reset: Some(image.into()), directory: None };
-    let reply = call(port, request, false).map_err(|error| format!("cannot reach tgtd: {error}"))?;
-    if reply.exit == 0 { Ok(()) } else { Err(reply.stderr.join("\n")) }
+    let reply = call(port, request, false)
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot reach tgtd: {error}")))?;
+    if reply.exit == 0 { Ok(()) } else { Err(io::Error::other(reply.stderr.join("\n"))) }
 }
 
 fn call(port: u16, request: Call, debug: bool) -> io::Result<Reply> {

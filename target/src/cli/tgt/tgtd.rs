@@ -13,7 +13,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser};
+use clap::{CommandFactory as _, Parser};
 use rustix::process::{Signal, getpid, kill_process, setsid};
 
 use super::admin::{Admin, Nop};
@@ -24,7 +24,7 @@ use super::local::Local;
 use super::paths::{RunDirectory, StateDirectory};
 use super::portals;
 use super::wire::{self, Call, Reply};
-use crate::cli::{self, output, serve};
+use crate::cli::{output, serve};
 use crate::image::disk::is_out_of_space;
 use crate::import::tgt::table::{self, Kind, number};
 use crate::limits::CONTROL_BODY_LEN_MAX;
@@ -75,8 +75,8 @@ struct Args {
     background: bool,
 }
 
-fn port(text: &str) -> Result<u16, String> {
-    number(text).ok_or_else(|| "not a number from 0 to 65535".into())
+fn port(text: &str) -> Result<u16, &'static str> {
+    number(text).ok_or("not a number from 0 to 65535")
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -85,17 +85,26 @@ struct Iscsi {
     nop: Nop,
 }
 
+#[derive(Debug, thiserror::Error)]
+enum IscsiError {
+    #[error("{0}: not a number from 0 to 65535")]
+    Count(String),
+    #[error("{0} is not supported")]
+    Unsupported(String),
+    #[error(transparent)]
+    Portal(#[from] io::Error),
+}
+
 impl Iscsi {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, IscsiError> {
         let mut iscsi = Self::default();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
-            let count =
-                |value: &str| value.parse().map_err(|_| format!("{pair}: not a number from 0 to 65535"));
+            let count = |value: &str| value.parse().map_err(|_| IscsiError::Count(pair.into()));
             match pair.split_once('=') {
                 Some(("portal", value)) => iscsi.portals.extend(portals::resolve(value)?),
                 Some(("nop_interval", value)) => iscsi.nop.interval = count(value)?,
                 Some(("nop_count", value)) => iscsi.nop.count = count(value)?,
-                _ => return Err(format!("{pair} is not supported")),
+                _ => return Err(IscsiError::Unsupported(pair.into())),
             }
         }
         Ok(iscsi)
@@ -189,15 +198,11 @@ fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
         std::env::set_current_dir("/")?;
     }
     let Iscsi { portals, nop } = args.iscsi.clone().unwrap_or_default();
-    let mut flags: Vec<OsString> =
-        ["lunkeep-target", "serve", "--allow-short-secrets"].map(Into::into).into();
+    let mut flags: Vec<OsString> = ["serve", "--allow-short-secrets"].map(Into::into).into();
     flags.extend(["--control".into(), directory.control_socket().into()]);
     flags.extend(portals.iter().map(|portal| format!("--listen={portal}").into()));
     flags.extend((args.debug == 1).then(|| "--log=debug".into()));
-    let matches = cli::command().try_get_matches_from(flags).map_err(io::Error::other)?;
-    let matches = matches.subcommand_matches("serve").unwrap_or(&matches);
-    let serve_args = serve::ServeArgs::from_arg_matches(matches).map_err(io::Error::other)?;
-    let mut launch = serve::Launch::of(serve_args, serve::IoArgs::of(matches).map_err(io::Error::other)?);
+    let mut launch = serve::Launch::of(serve::ServeArgs::try_parse_from(flags).map_err(io::Error::other)?);
     let (read, fallback_state) = (launch.read, Some(state.path.clone()));
     launch.read = Box::new(move || {
         let mut spec = ServeSpec { fallback_state: fallback_state.clone(), is_tgtd: true, ..read()? };
@@ -291,6 +296,9 @@ mod tests {
         let portals = Vec::from_iter(iscsi.portals.iter().map(ToString::to_string));
         assert_eq!(portals, ["127.0.0.1:3260", "[::1]:9", "0.0.0.0:7"]);
         assert_eq!(iscsi.nop.ping(), (Duration::from_secs(1), Duration::from_secs(3)));
-        assert_eq!(Iscsi::parse("nop_intervall=1"), Err("nop_intervall=1 is not supported".into()));
+        assert_eq!(
+            Iscsi::parse("nop_intervall=1").unwrap_err().to_string(),
+            "nop_intervall=1 is not supported"
+        );
     }
 }

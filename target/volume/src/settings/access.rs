@@ -4,8 +4,21 @@ use lunkeep_common::name::IscsiName;
 
 use super::spec::{Access, Authentication, Credential, LunView};
 use crate::topology::access::{Authenticates, Entry, Others, Rules};
+use crate::topology::sources::{Network, Sources};
 
 pub type AccessRules = Rules<Authentication>;
+
+/// The rules of a target that flags or a request describe. Listing `initiators` denies all others by default.
+pub fn rules(
+    authentication: Authentication,
+    initiators: Vec<IscsiName>,
+    networks: Vec<Network>,
+    others: Option<Others>,
+) -> AccessRules {
+    let default = if initiators.is_empty() { Others::Unset } else { Others::Deny };
+    let listed = AccessRules::only(authentication, initiators.into_iter().map(|name| (name, None)));
+    AccessRules { sources: Sources(networks), others: others.unwrap_or(default), ..listed }
+}
 
 impl Authenticates for Authentication {
     fn is_required(&self) -> bool {

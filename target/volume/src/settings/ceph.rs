@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use super::error::SettingError;
 use super::spec::LunSpec;
 use crate::ceph::{ClientConfig, ImageName};
 use crate::image::{Allocation, Format};
@@ -28,21 +29,22 @@ pub struct CephSpec {
 }
 
 /// Parses the name of a group.
-pub fn group_name(text: &str) -> Result<ImageName, String> {
-    text.parse().map_err(|_| format!("{text:?} is not of the form rbd:POOL/NAME or rbd:POOL/NAMESPACE/NAME"))
+pub fn group_name(text: &str) -> Result<ImageName, SettingError> {
+    text.parse()
+        .map_err(|_| SettingError::syntax(text, "of the form rbd:POOL/NAME or rbd:POOL/NAMESPACE/NAME"))
 }
 
 /// Checks that `force_aptpl` is set. RBD LUNs must always persist their reservations, because another gateway
 /// may take over at any time.
-pub fn needs_aptpl(settings: &Settings) -> Result<(), String> {
+pub fn needs_aptpl(settings: &Settings) -> Result<(), SettingError> {
     let reason = "RBD LUNs always keep their reservations; remove --no-force-aptpl or `force_aptpl = false`";
-    if settings.force_aptpl { Ok(()) } else { Err(reason.into()) }
+    if settings.force_aptpl { Ok(()) } else { Err(SettingError::Combination(reason)) }
 }
 
 /// The error for a `same_as` that names an RBD LUN, whose state in RADOS records only one target name and LUN
 /// number.
-pub fn no_same_as(origin: impl std::fmt::Display) -> String {
-    format!("{origin} is an RBD LUN, which only one target can export; `same_as` cannot name it")
+pub fn no_same_as(origin: impl std::fmt::Display) -> SettingError {
+    SettingError::SameAsRbd(origin.to_string())
 }
 
 pub(crate) fn refused(spec: &LunSpec, reason: impl ToString) -> StoreError {

@@ -4,32 +4,15 @@ use std::str::FromStr;
 
 use lunkeep_common::config::nearest;
 
+use super::error::SettingError;
 use super::lun::{Kind, LunOption, LunSettings, OPTIONS};
-use super::spec::LunSpec;
-use crate::image::Format;
-
-/// A `--disk` flag with only the options of a `LunSpec`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DiskFlag(pub LunSpec<Format>);
-
-impl FromStr for DiskFlag {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let lun: LunSettings = text.parse()?;
-        if lun != lun.image().builtin().into() {
-            return Err("options such as cache, iops, bandwidth and from are not supported here".into());
-        }
-        Ok(Self(lun.image().builtin()))
-    }
-}
 
 impl FromStr for LunSettings {
-    type Err = String;
+    type Err = SettingError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, SettingError> {
         let mut parts = split(text).into_iter();
-        let path = parts.next().filter(|path| !path.is_empty()).ok_or("the path of the image is missing")?;
+        let path = parts.next().filter(|path| !path.is_empty()).ok_or(SettingError::NoPath)?;
         let (mut lun, mut seen) = (Self::of(path), Vec::new());
         for part in parts {
             let (name, value) =
@@ -38,27 +21,26 @@ impl FromStr for LunSettings {
             let option =
                 OPTIONS.iter().find(|option| option.flag_name() == name).ok_or_else(|| unknown(name))?;
             if seen.contains(&option.key) {
-                return Err(format!("option {name:?} appears twice"));
+                return Err(SettingError::Repeated("option", name.into()));
             }
             seen.push(option.key);
             if value.is_none() != (option.kind == Kind::Flag) {
-                return Err(format!("option {name:?} must be written as {}", option.flag));
+                return Err(SettingError::OptionSyntax { name: option.flag_name(), syntax: option.flag });
             }
             (option.set)(&mut lun, value.unwrap_or("true"))?;
         }
-        lun.validate().map_err(|(_, reason)| reason)?;
+        lun.validate().map_err(|(_, rule)| SettingError::Combination(rule))?;
         Ok(lun)
     }
 }
 
-fn unknown(name: &str) -> String {
+fn unknown(name: &str) -> SettingError {
     let near = nearest::of(name, OPTIONS.iter().map(LunOption::flag_name));
-    let all: Vec<_> = OPTIONS.iter().map(|option| option.flag).collect();
-    let near = near.map_or_else(String::new, |near| format!(" Did you mean {near:?}?"));
-    format!(
-        "unknown option {name:?}.{near} The options are: {} (a comma within the path is written twice)",
-        all.join(", ")
-    )
+    SettingError::UnknownOption {
+        name: name.into(),
+        near,
+        all: OPTIONS.iter().map(|option| option.flag).collect(),
+    }
 }
 
 /// Splits at commas; two commas in a row stand for one within a part.
@@ -77,11 +59,11 @@ fn split(text: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::image::Allocation;
-    use crate::settings::spec::CreateSpec;
+    use crate::image::{Allocation, Format};
+    use crate::settings::spec::{CreateSpec, LunSpec};
 
-    fn parse(text: &str) -> Result<LunSpec<Format>, String> {
-        text.parse::<LunSettings>().map(|lun| lun.image().builtin())
+    fn parse(text: &str) -> Result<LunSpec, SettingError> {
+        text.parse::<LunSettings>().map(|lun| lun.image())
     }
 
     #[test]
@@ -94,7 +76,7 @@ mod tests {
     #[test]
     fn options_parse_in_any_order() {
         let lun = parse("a.img,fixed,block=4096,serial=S 1,size=10G,format=raw,ro").unwrap();
-        assert_eq!(lun.format, Some(Format::Raw));
+        assert_eq!(lun.format, Some(Format::Raw.into()));
         let create = CreateSpec { size: 10 << 30, allocation: Allocation::Fixed };
         assert_eq!((lun.create, lun.logical_block), (Some(create), Some(4096)));
         assert!(lun.read_only);
@@ -132,7 +114,7 @@ mod tests {
             ("a,fixed", "add a size"),
             ("a,ro,ro", "twice"),
         ] {
-            let error = parse(text).unwrap_err();
+            let error = parse(text).unwrap_err().to_string();
             assert!(error.contains(part), "{text}: {error}");
         }
     }

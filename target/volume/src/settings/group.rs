@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use super::access::AccessRules;
 use super::config::{self, stored, write};
-use super::lun::Kind;
+use super::error::SettingError;
 use super::model::{LunSource, ServeSpec, TargetSpec};
 use super::name;
 use super::paths::is_rbd;
@@ -34,7 +34,7 @@ pub struct Stored {
 impl Stored {
     /// Converts the shared settings of `spec` to their stored form. Fails if another gateway could not serve
     /// `spec`.
-    pub fn of(spec: &ServeSpec) -> Result<Self, String> {
+    pub fn of(spec: &ServeSpec) -> Result<Self, SettingError> {
         let (mut stored, mut document) = (Self::default(), DocumentMut::new());
         if let Some(group) = &spec.ceph.group {
             document.insert("group", value(group.to_string()));
@@ -51,10 +51,12 @@ impl Stored {
         Ok(stored)
     }
 
-    fn target(&mut self, target: &TargetSpec) -> Result<Table, String> {
+    fn target(&mut self, target: &TargetSpec) -> Result<Table, SettingError> {
         let name = target.name.as_ref().map_or("", |name| name.as_str());
         if target.portal_groups != PortalGroups::All {
-            return Err("a gateway has a single portal group; remove `portal_groups`".into());
+            return Err(SettingError::Combination(
+                "a gateway has a single portal group; remove `portal_groups`",
+            ));
         }
         let mut table = Table::from_iter([("name", target.name.as_ref().map_or("", name::shown))]);
         table.extend(target.alias.as_deref().map(|alias| ("alias", alias)));
@@ -67,7 +69,7 @@ impl Stored {
         self.insert_access(&mut table, Some(name), &target.access);
         let luns = target.luns.iter().map(|(number, source)| {
             lun(*number, source)
-                .ok_or_else(|| format!("LUN {name}/{number} is not an RBD image, so a group cannot share it"))
+                .ok_or_else(|| SettingError::NotShareable { target: name.into(), number: *number })
         });
         table.insert("lun", Item::ArrayOfTables(luns.collect::<Result<_, _>>()?));
         Ok(table)
@@ -91,58 +93,56 @@ impl Stored {
         }
     }
 
-    /// The secrets as JSON, if there are any.
+    /// The secrets as JSON, if there are any. The stored format has a pair for each: the secret, and the bytes of
+    /// its file, which only 0.1.3 reads.
     pub fn encoded_secrets(&self) -> Option<Zeroizing<String>> {
         let encode = |(name, secret): (&String, &Secret)| {
-            (name.clone(), secret.forms().map(|form| BASE64.encode(form)).into())
+            (name.clone(), vec![BASE64.encode(secret.bytes()); 2].into())
         };
         let all: serde_json::Map<_, _> = self.secrets.iter().map(encode).collect();
         (!all.is_empty()).then(|| Zeroizing::new(serde_json::Value::Object(all).to_string()))
     }
 
     /// Rebuilds the stored form from its text and the output of [`Self::encoded_secrets`].
-    pub fn decode(text: &str, secrets: Option<&str>) -> Result<Self, String> {
-        // Use a fixed message, since a parser's error could quote a secret.
-        let damaged = || "the group's secrets are damaged".to_owned();
-        let secret = |form: &String| {
-            Secret::checked(Zeroizing::new(BASE64.decode(form.as_bytes()).map_err(|_| damaged())?), true)
-        };
+    pub fn decode(text: &str, secrets: Option<&str>) -> Result<Self, SettingError> {
+        // Drop the parsers' errors, which could quote a secret.
         let all: BTreeMap<String, [String; 2]> =
-            serde_json::from_str(secrets.unwrap_or("{}")).map_err(|_| damaged())?;
-        let decode = |(name, [typed, verbatim]): (String, [String; 2])| {
-            Ok((name, secret(&typed)?.or_verbatim(secret(&verbatim)?)))
-        };
-        let secrets = all.into_iter().map(decode).collect::<Result<_, String>>()?;
+            serde_json::from_str(secrets.unwrap_or("{}")).map_err(|_| SettingError::DamagedSecrets)?;
+        let mut secrets = BTreeMap::new();
+        for (name, [encoded, _]) in all {
+            let bytes = BASE64.decode(encoded.as_bytes()).map_err(|_| SettingError::DamagedSecrets)?;
+            secrets.insert(name, Secret::checked(Zeroizing::new(bytes), true)?);
+        }
         Ok(Self { text: explicit(text), secrets })
     }
 
     /// Replaces the configuration text but keeps the current secrets. Used when a gateway cannot read the new
     /// version's secrets. A new CHAP user gets a random secret, and so cannot log in.
-    pub fn with_text(mut self, text: &str) -> Result<Self, String> {
+    pub fn with_text(mut self, text: &str) -> Result<Self, SettingError> {
         for name in text.split('"').filter(|word| word.starts_with(SECRET_PREFIX)) {
             let mut random = Zeroizing::new(vec![0; 32]);
-            getrandom::fill(&mut random).map_err(|error| error.to_string())?;
+            getrandom::fill(&mut random).map_err(SettingError::value)?;
             self.secrets.entry(name.into()).or_insert(Secret::new(random)?);
         }
         Ok(Self { text: explicit(text), ..self })
     }
 
     /// Parses the stored text. In the result, only the settings that gateways share are meaningful.
-    pub fn parse(&self) -> Result<ServeSpec, String> {
+    pub fn parse(&self) -> Result<ServeSpec, SettingError> {
         let name = "the group's configuration";
         let text = edited(&self.text, stored::remove_stand_ins);
         let parsed = config::parse(name, &text, Path::new("/"), &|name| self.placeholder(name));
-        Ok(self.fill_secrets(parsed.map_err(|error| error.to_string())?))
+        Ok(self.fill_secrets(parsed?))
     }
 
     /// Reads a configuration file, whose `secret_env` keys may name stored secrets as well as environment
     /// variables.
-    pub fn load(&self, path: &Path, allow_short_secrets: bool) -> Result<ServeSpec, String> {
+    pub fn load(&self, path: &Path, allow_short_secrets: bool) -> Result<ServeSpec, SettingError> {
         let variable = &|name: &str| self.placeholder(name).or_else(|| std::env::var(name).ok());
-        let text = edited(&config::read(path).map_err(|error| error.to_string())?, stored::remove_stand_ins);
+        let text = edited(&config::read(path)?, stored::remove_stand_ins);
         let (name, folder) = (path.display().to_string(), path.parent().unwrap_or(Path::new("")));
         let loaded = config::Parser { variable, allow_short_secrets }.parse(&name, &text, folder);
-        Ok(self.fill_secrets(loaded.map_err(|error| error.to_string())?))
+        Ok(self.fill_secrets(loaded?))
     }
 
     /// The placeholder that the parser gets for the stored secret `name`. The placeholder is the name itself,
@@ -198,12 +198,12 @@ fn insert_list(table: &mut Table, key: &str, items: impl IntoIterator<Item = Str
 fn lun(number: u16, source: &LunSource) -> Option<Table> {
     let LunSource::Image(image) = source else { return None };
     let path = image.path.to_str().filter(|_| is_rbd(&image.path))?;
-    let options = image.options().map(|(option, text)| match (option.kind, text.parse::<i64>()) {
-        (Kind::Flag, _) => (option.key, Value::from(true)),
-        (Kind::Number | Kind::Limit, Ok(number)) => (option.key, number.into()),
-        _ => (option.key, text.into()),
-    });
-    Some([("number", i64::from(number).into()), ("path", path.into())].into_iter().chain(options).collect())
+    Some(
+        [("number", i64::from(number).into()), ("path", path.into())]
+            .into_iter()
+            .chain(write::options(image))
+            .collect(),
+    )
 }
 
 impl ServeSpec {
@@ -296,6 +296,8 @@ mod tests {
         );
 
         let with_file = TEXT.replace("rbd:pool/b", "b.raw");
-        assert!(Stored::of(&parse(&with_file).unwrap()).unwrap_err().contains("not an RBD image"));
+        assert!(
+            Stored::of(&parse(&with_file).unwrap()).unwrap_err().to_string().contains("not an RBD image")
+        );
     }
 }

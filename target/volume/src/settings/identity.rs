@@ -3,9 +3,11 @@
 //!
 //! tgt's defaults are the same on every server, so they are never used unless asked for.
 
+use std::error::Error;
 use std::str::FromStr;
 
-use super::lun::LunSettings;
+use super::error::SettingError;
+use super::lun::{LunSettings, parsed};
 use crate::device::identity::ChosenIdentity;
 
 /// The length of tgt's `scsi_id` and `scsi_sn`.
@@ -50,7 +52,7 @@ impl TgtIdentity {
     }
 
     /// Gives `lun` this identity. Fails if a text is empty or not printable ASCII.
-    pub fn apply(&self, lun: &mut LunSettings) -> Result<(), String> {
+    pub fn apply(&self, lun: &mut LunSettings) -> Result<(), SettingError> {
         // Derive the NAA designator by reading each character of `scsi_id` as a hex digit (0 if invalid).
         // Only the last 31 digits are kept.
         let digits = self.scsi_id.chars().map(|c| u128::from(c.to_digit(16).unwrap_or(0)));
@@ -70,7 +72,7 @@ impl TgtIdentity {
 }
 
 /// Gives `lun` the identity of a storage object of LIO. Fails if a text is too long or not printable ASCII.
-pub fn apply_lio(wwn: &str, model: &str, lun: &mut LunSettings) -> Result<(), String> {
+pub fn apply_lio(wwn: &str, model: &str, lun: &mut LunSettings) -> Result<(), SettingError> {
     let digits: String = wwn.chars().filter(char::is_ascii_hexdigit).take(25).collect();
     let product: String = model.chars().take(15).collect();
     lun.serial = field("wwn", wwn)?;
@@ -85,8 +87,11 @@ pub fn apply_lio(wwn: &str, model: &str, lun: &mut LunSettings) -> Result<(), St
     Ok(())
 }
 
-fn field<T: FromStr<Err = String>>(name: &str, text: &str) -> Result<Option<T>, String> {
-    text.trim().parse().map(Some).map_err(|reason| format!("{name}: {reason}"))
+fn field<T: FromStr<Err: Into<Box<dyn Error + Send + Sync>>>>(
+    name: &str,
+    text: &str,
+) -> Result<Option<T>, SettingError> {
+    parsed(text.trim()).map_err(|error| SettingError::at(name, error))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use lunkeep_common::config::size;
 use lunkeep_common::login::chap::ChapAlgorithm;
 
+use super::error::SettingError;
 use crate::limits::MEMORY_BUDGET_MIN;
 use crate::server::config::{IoEngine, IoLimits};
 
@@ -20,24 +21,23 @@ pub enum Engine {
 
 impl Engine {
     /// Fails if io_uring is required and unavailable.
-    pub(super) fn resolve(self) -> Result<IoEngine, String> {
+    pub(super) fn resolve(self) -> Result<IoEngine, SettingError> {
         match self {
             Self::Auto => Ok(IoEngine::Auto),
             Self::Threads => Ok(IoEngine::Threads),
-            Self::IoUring => IoEngine::io_uring_error().map_or(Ok(IoEngine::Auto), |error| {
-                Err(format!("io_uring is unavailable: {error}; set the I/O engine to auto or threads"))
-            }),
+            Self::IoUring => IoEngine::io_uring_error()
+                .map_or(Ok(IoEngine::Auto), |error| Err(SettingError::NoIoUring(error))),
         }
     }
 }
 
 #[cfg(feature = "cli")]
 impl FromStr for Engine {
-    type Err = String;
+    type Err = SettingError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, SettingError> {
         clap::ValueEnum::from_str(text, false)
-            .map_err(|_| format!("I/O engine {text:?} must be auto, io_uring or threads"))
+            .map_err(|_| SettingError::invalid("I/O engine", text, "auto, io_uring or threads"))
     }
 }
 
@@ -66,37 +66,39 @@ impl Cache {
 }
 
 impl FromStr for Cache {
-    type Err = String;
+    type Err = SettingError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, SettingError> {
         let found = [Self::Writeback, Self::None].into_iter().find(|mode| mode.name() == text);
-        found.ok_or_else(|| format!("cache mode {text:?} must be writeback or none"))
+        found.ok_or_else(|| SettingError::invalid("cache mode", text, "writeback or none"))
     }
 }
 
 /// Parses the name of a CHAP algorithm, in either case and with or without hyphens.
-pub fn chap_algorithm(text: &str) -> Result<ChapAlgorithm, String> {
+pub fn chap_algorithm(text: &str) -> Result<ChapAlgorithm, SettingError> {
     let plain = |name: &str| name.replace('-', "").to_ascii_lowercase();
     let found = ChapAlgorithm::ALL.into_iter().find(|algorithm| plain(&algorithm.to_string()) == plain(text));
-    found.ok_or_else(|| format!("CHAP algorithm {text:?} must be md5, sha1, sha256 or sha3-256"))
+    found.ok_or_else(|| SettingError::invalid("CHAP algorithm", text, "md5, sha1, sha256 or sha3-256"))
 }
 
 /// Parses an IOPS limit, or `off`.
-pub fn iops(text: &str) -> Result<Option<NonZeroU64>, String> {
-    let wrong = |_| format!("IOPS limit {text:?} must be a whole number above 0, or off");
+pub fn iops(text: &str) -> Result<Option<NonZeroU64>, SettingError> {
+    let wrong = |_| SettingError::invalid("IOPS limit", text, "a whole number above 0, or off");
     (text != "off").then(|| text.parse().map_err(wrong)).transpose()
 }
 
 /// Parses a bandwidth limit, or `off`.
-pub fn bandwidth(text: &str) -> Result<Option<NonZeroU64>, String> {
-    let wrong = || format!("bandwidth limit {text:?} must be bytes per second above 0, such as 100M, or off");
+pub fn bandwidth(text: &str) -> Result<Option<NonZeroU64>, SettingError> {
+    let wrong =
+        || SettingError::invalid("bandwidth limit", text, "bytes per second above 0, such as 100M, or off");
     (text != "off")
         .then(|| size::parse_rate(text).ok().and_then(NonZeroU64::new).ok_or_else(wrong))
         .transpose()
 }
 
-pub fn memory_budget(text: &str) -> Result<u64, String> {
-    size::parse(text).ok().filter(|bytes| *bytes >= MEMORY_BUDGET_MIN).ok_or_else(|| {
-        format!("memory budget {text:?} must be a size of at least {}M", MEMORY_BUDGET_MIN >> 20)
-    })
+pub fn memory_budget(text: &str) -> Result<u64, SettingError> {
+    size::parse(text)
+        .ok()
+        .filter(|bytes| *bytes >= MEMORY_BUDGET_MIN)
+        .ok_or_else(|| SettingError::MemoryBudget(text.into()))
 }

@@ -7,6 +7,7 @@ use lunkeep_common::login::offer::{DigestPolicy, Offer, ValidOffer};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::error::SettingError;
 use crate::limits::CONNECTIONS_PER_SESSION_MAX;
 
 const DIGESTS: [(&str, DigestPolicy); 3] =
@@ -50,7 +51,7 @@ pub struct LoginKeys {
     pub(crate) default_time2retain: Option<u16>,
 }
 
-fn preset(name: Option<&str>, server: &Offer) -> Result<Offer, String> {
+fn preset(name: Option<&str>, server: &Offer) -> Result<Offer, SettingError> {
     // Both presets start from the defaults of RFC 7143.
     let tgt = Offer {
         header_digest: DigestPolicy::Refuse,
@@ -78,22 +79,27 @@ fn preset(name: Option<&str>, server: &Offer) -> Result<Offer, String> {
             max_recv_data_segment_length: 256 << 10,
             ..tgt
         }),
-        Some(other) => Err(format!("the preset is \"lunkeep\", \"lio\" or \"tgt\", not {other:?}")),
+        Some(other) => Err(SettingError::Choice {
+            what: "the preset",
+            choices: r#""lunkeep", "lio" or "tgt""#,
+            text: other.into(),
+        }),
     }
 }
 
-fn digest(text: Option<&str>, default: DigestPolicy) -> Result<DigestPolicy, String> {
+fn digest(text: Option<&str>, default: DigestPolicy) -> Result<DigestPolicy, SettingError> {
     let Some(text) = text else { return Ok(default) };
     let known = DIGESTS.into_iter().find(|(name, _)| *name == text).map(|(_, policy)| policy);
-    known.ok_or_else(|| format!("a digest is \"refuse\", \"accept\" or \"require\", not {text:?}"))
+    let choices = r#""refuse", "accept" or "require""#;
+    known.ok_or_else(|| SettingError::Choice { what: "a digest", choices, text: text.into() })
 }
 
 impl LoginKeys {
     /// Builds a target's login offer by applying the preset and these keys to the server-wide offer `server`.
-    pub(crate) fn offer(&self, server: &Offer) -> Result<ValidOffer, String> {
+    pub(crate) fn offer(&self, server: &Offer) -> Result<ValidOffer, SettingError> {
         let base = preset(self.preset.as_deref(), server)?;
         if self.max_connections.is_some_and(|count| count > CONNECTIONS_PER_SESSION_MAX) {
-            return Err(format!("`max_connections` is at most {CONNECTIONS_PER_SESSION_MAX}"));
+            return Err(SettingError::Connections);
         }
         let max_burst_length = self.max_burst_length.unwrap_or(base.max_burst_length);
         let offer = Offer {
@@ -116,17 +122,17 @@ impl LoginKeys {
             default_time2retain: self.default_time2retain.unwrap_or(base.default_time2retain),
             ..base
         };
-        offer.validate().map_err(|error| error.to_string())
+        offer.validate().map_err(SettingError::value)
     }
 
     /// Validates these login keys by applying them to the default login offer. Their validity does not depend
     /// on the server-wide login settings.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), SettingError> {
         self.offer(&Offer::target()).map(drop)
     }
 
     /// Returns a copy in which every key is set to the value that the target actually offers.
-    pub fn in_force(&self, server: &Offer) -> Result<Self, String> {
+    pub fn in_force(&self, server: &Offer) -> Result<Self, SettingError> {
         let offer = self.offer(server)?;
         let digest =
             |own| DIGESTS.into_iter().find(|(_, policy)| *policy == own).map(|(name, _)| name.into());
@@ -154,14 +160,14 @@ impl LoginKeys {
         values
     }
 
-    fn of_values(values: Map<String, Value>) -> Result<Self, String> {
-        let keys: Self = serde_json::from_value(values.into()).map_err(|error| error.to_string())?;
+    fn of_values(values: Map<String, Value>) -> Result<Self, SettingError> {
+        let keys: Self = serde_json::from_value(values.into()).map_err(SettingError::value)?;
         keys.check().map(|()| keys)
     }
 
     /// Returns these login keys, overridden by those set in `change`. If `change` names a preset, all current
     /// values are dropped first.
-    pub fn changed_by(&self, change: &Self) -> Result<Self, String> {
+    pub fn changed_by(&self, change: &Self) -> Result<Self, SettingError> {
         let mut values = if change.preset.is_some() { Map::new() } else { self.values() };
         values.extend(change.values());
         Self::of_values(values)
@@ -170,18 +176,18 @@ impl LoginKeys {
 
 /// `KEY=VALUE,...`. A length may have a unit.
 impl FromStr for LoginKeys {
-    type Err = String;
+    type Err = SettingError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, SettingError> {
         let pair = |pair: &str| {
-            let (key, text) = pair.split_once('=').ok_or_else(|| format!("{pair:?} is not KEY=VALUE"))?;
+            let (key, text) = pair.split_once('=').ok_or_else(|| SettingError::syntax(pair, "KEY=VALUE"))?;
             let value = match key.ends_with("_length") {
-                true => size::parse(text).map_err(|error| format!("{key}: {error}"))?.into(),
+                true => size::parse(text).map_err(|error| SettingError::at(key, error))?.into(),
                 false => text.parse().unwrap_or_else(|_| Value::from(text)),
             };
             Ok((key.to_owned(), value))
         };
-        Self::of_values(text.split(',').map(pair).collect::<Result<_, String>>()?)
+        Self::of_values(text.split(',').map(pair).collect::<Result<_, SettingError>>()?)
     }
 }
 
@@ -200,7 +206,7 @@ mod tests {
             (16384, 16384, true)
         );
         assert_eq!((offer.header_digest, offer.data_digest), (DigestPolicy::Refuse, DigestPolicy::Require));
-        assert_eq!(first.in_force(&Offer::target()).unwrap().offer(&Offer::target()), Ok(offer));
+        assert_eq!(first.in_force(&Offer::target()).unwrap().offer(&Offer::target()).unwrap(), offer);
         let reset = first.changed_by(&keys("preset=lunkeep")).unwrap();
         assert_eq!(*reset.offer(&Offer::target()).unwrap(), Offer::target());
     }

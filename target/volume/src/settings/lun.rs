@@ -1,6 +1,7 @@
 //! The settings of an image-backed LUN. Flags, the configuration file, the control API and `ctl save` all
 //! access them through one table, `OPTIONS`.
 
+use std::error::Error;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -8,6 +9,7 @@ use std::str::FromStr;
 use lunkeep_common::config::size;
 
 use super::ceph::snapshot_of;
+use super::error::SettingError;
 use super::io::{self, Cache, LunIo};
 use super::paths::{is_nbd, is_rbd, is_remote};
 use super::spec::{CreateSpec, LunSpec, Serial};
@@ -53,10 +55,10 @@ pub enum Driver {
 }
 
 impl FromStr for Driver {
-    type Err = String;
+    type Err = SettingError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        if text == "qemu" { Ok(Self::Qemu) } else { Err(format!("unknown driver {text:?}; expected qemu")) }
+    fn from_str(text: &str) -> Result<Self, SettingError> {
+        if text == "qemu" { Ok(Self::Qemu) } else { Err(SettingError::Driver(text.into())) }
     }
 }
 
@@ -90,7 +92,7 @@ pub const OPTIONS: &[LunOption] = &[
     // See [detection](images.md#detection).
     option!(format, "format=vhdx", Text, Reopen, parsed, "`vhdx`, `vhd`, `raw`, `qcow2`, `vmdk` or `vdi`; a new image follows its extension, or is VHDX; absent: the format it was last served with, else detected from name and content"),
     option!(driver, "driver=qemu", Text, Reopen, parsed, "`qemu` serves the image through qemu-nbd; absent: only if the image needs that"),
-    option!(size, "size=10G", Size, Create, |text| size::parse(text).map(Some), "Create the image with this size if it is missing; an existing one keeps its size"),
+    option!(size, "size=10G", Size, Create, size, "Create the image with this size if it is missing; an existing one keeps its size"),
     option!(fixed, "fixed", Flag, Create, flag, "Preallocate all blocks of a new image"),
     // See [clones](../operating/clones.md).
     option!(from, "from=GOLDEN", Path, Open, path, "Golden image from which a missing image is cloned; in JSON, an absolute path"),
@@ -104,7 +106,7 @@ pub const OPTIONS: &[LunOption] = &[
     option!(break_children, "break_children", Flag, Create, flag, "Serve the image writable although others are based on it, which makes them unusable"),
     option!(removable, "removable", Flag, Update, flag, "The medium can be ejected and loaded"),
     // See [CD-ROM drives](../operating/luns.md#serve-a-cd-rom).
-    option!("type" => device_type, "type=cd", Text, Reopen, DeviceType::from_str, "`disk`, or `cd` for a CD-ROM drive, which is read-only and removable; absent: `disk`"),
+    option!("type" => device_type, "type=cd", Text, Reopen, value, "`disk`, or `cd` for a CD-ROM drive, which is read-only and removable; absent: `disk`"),
     option!(optional, "optional", Flag, Open, flag, "The server starts even if the image cannot be opened, and shows the LUN as failed"),
     option!(serial, "serial=TEXT", Text, Update, parsed, "Serial number of 1 to 64 ASCII characters; absent: the stored one"),
     option!(serial_width in identity, "serial_width=36", Number, Update, serial_width, "Right-align the serial number in this many bytes, 1 to 64"),
@@ -116,7 +118,7 @@ pub const OPTIONS: &[LunOption] = &[
     option!(revision in identity, "revision=TEXT", Text, Update, parsed, "Product revision level, at most 4 characters; absent: 0.1"),
     option!(write_through, "write_through", Flag, Update, flag, "Report no write cache, and make each write durable before it is acknowledged. A Caching page that an initiator has saved overrides this"),
     // See [tuning](../operating/tuning.md).
-    option!(cache, "cache=none", Text, Online, Cache::from_str, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
+    option!(cache, "cache=none", Text, Online, value, "`writeback`, or `none` to bypass the host's page cache; absent: `writeback`"),
     option!(iops, "iops=1000", Limit, Online, io::iops, "Limit in requests per second; absent, or 0 in JSON: none"),
     option!(bandwidth, "bandwidth=100M", SizeLimit, Online, io::bandwidth, "Limit in bytes per second; absent, or 0 in JSON: none"),
     // See [lost writes](../operating/faults.md#lose-unflushed-writes).
@@ -134,7 +136,7 @@ pub struct LunOption {
     /// The option's description in `--help` and in the generated schemas.
     #[cfg(any(test, feature = "cli"))]
     pub about: &'static str,
-    pub set: fn(&mut LunSettings, &str) -> Result<(), String>,
+    pub set: fn(&mut LunSettings, &str) -> Result<(), SettingError>,
     /// `None` if the option has its default value.
     pub get: fn(&LunSettings) -> Option<String>,
 }
@@ -183,31 +185,39 @@ pub enum Effect {
     Online,
 }
 
-fn parsed<T: FromStr<Err = String>>(text: &str) -> Result<Option<T>, String> {
-    text.parse().map(Some)
+fn value<T: FromStr<Err: Into<Box<dyn Error + Send + Sync>>>>(text: &str) -> Result<T, SettingError> {
+    text.parse().map_err(SettingError::value)
 }
 
-fn flag(text: &str) -> Result<bool, String> {
-    text.parse().map_err(|_| format!("{text:?} must be true or false"))
+pub(super) fn parsed<T: FromStr<Err: Into<Box<dyn Error + Send + Sync>>>>(
+    text: &str,
+) -> Result<Option<T>, SettingError> {
+    value(text).map(Some)
 }
 
-fn path(text: &str) -> Result<Option<PathBuf>, String> {
-    if text.is_empty() { Err("the path is empty".into()) } else { Ok(Some(text.into())) }
+fn flag(text: &str) -> Result<bool, SettingError> {
+    text.parse().map_err(|_| SettingError::Flag(text.into()))
 }
 
-pub fn block_size(text: &str) -> Result<Option<u32>, String> {
-    let valid = text.parse().ok().filter(|bytes| matches!(bytes, 512 | 4096));
-    valid.map(Some).ok_or_else(|| "the block size must be 512 or 4096".into())
+fn path(text: &str) -> Result<Option<PathBuf>, SettingError> {
+    if text.is_empty() { Err(SettingError::EmptyPath) } else { Ok(Some(text.into())) }
 }
 
-fn cache_size(text: &str) -> Result<Option<u64>, String> {
-    let valid = Some(size::parse(text)?).filter(|bytes| *bytes >= 4096);
-    valid.map(Some).ok_or_else(|| "`volatile_cache` is a size of at least 4K, such as 64M".into())
+fn size(text: &str) -> Result<Option<u64>, SettingError> {
+    size::parse(text).map(Some).map_err(SettingError::value)
 }
 
-fn serial_width(text: &str) -> Result<Option<u32>, String> {
+pub fn block_size(text: &str) -> Result<Option<u32>, SettingError> {
+    text.parse().ok().filter(|bytes| matches!(bytes, 512 | 4096)).map(Some).ok_or(SettingError::BlockSize)
+}
+
+fn cache_size(text: &str) -> Result<Option<u64>, SettingError> {
+    size(text)?.filter(|bytes| *bytes >= 4096).map(Some).ok_or(SettingError::CacheSize)
+}
+
+fn serial_width(text: &str) -> Result<Option<u32>, SettingError> {
     let valid = text.parse().ok().filter(|width| (1..=SERIAL_LEN_MAX).contains(&(*width as usize)));
-    valid.map(Some).ok_or_else(|| format!("the width of the serial number must be 1 to {SERIAL_LEN_MAX}"))
+    valid.map(Some).ok_or(SettingError::SerialWidth)
 }
 
 /// Converts a field back to the text that [`LunOption::set`] takes.
@@ -411,25 +421,6 @@ impl LunSettings {
         limits.iops = self.iops;
         limits.bandwidth = self.bandwidth;
         LunIo { cache: self.cache, limits }
-    }
-}
-
-impl From<LunSpec<Format>> for LunSettings {
-    fn from(spec: LunSpec<Format>) -> Self {
-        let LunSpec { path, format, create, logical_block, read_only, removable, serial } = spec.current();
-        let size = create.map(|create| create.size);
-        let fixed = create.is_some_and(|create| create.allocation == Allocation::Fixed);
-        Self {
-            path,
-            format,
-            size,
-            fixed,
-            block_size: logical_block,
-            read_only,
-            removable,
-            serial,
-            ..Self::default()
-        }
     }
 }
 

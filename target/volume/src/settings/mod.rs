@@ -9,6 +9,7 @@ pub mod ceph;
 pub mod config;
 pub mod control_socket;
 pub mod disk_flag;
+pub mod error;
 #[cfg(feature = "cli")]
 pub mod group;
 pub mod identity;

@@ -10,28 +10,29 @@ use lunkeep_common::name::IscsiName;
 use super::access::AccessRules;
 use super::ceph::{self, CephSpec};
 use super::control_socket;
+use super::error::SettingError;
 use super::io::Engine;
 use super::login::LoginKeys;
 use super::lun::LunSettings;
+use super::name;
 use super::paths::{absolute, is_rbd};
-use super::spec::{
-    Authentication, Control, Credential, LunAddress, PortalSpec, default_portals, exclude_each_other,
-};
+use super::spec::{Authentication, Control, Credential, LunAddress, default_portals, exclude_each_other};
 use super::token::Token;
 #[cfg(feature = "cli")]
 use crate::gateway;
 use crate::iscsi::single_path::NamePattern;
 use crate::limits::MEMORY_BUDGET_DEFAULT;
-use crate::server::config::{IoConfig, PortalGroups, Redirect, Settings};
+use crate::server::config::{IoConfig, PortalConfig, PortalGroups, Redirect, Settings};
 use crate::settings::access::AccessLists as _;
 use crate::store::StateLocation;
+use crate::topology::access::Selector;
 use crate::topology::sources::Sources;
 
 /// The settings of `serve`.
 #[derive(Clone, Debug)]
 pub struct ServeSpec {
     /// Where to listen; at least one. See [`Self::listeners`] for the default ones.
-    pub portals: Vec<PortalSpec>,
+    pub portals: Vec<PortalConfig>,
     /// Whether `portals` holds the defaults. If so, a lack of IPv6 on the host is not an error.
     pub default_portals: bool,
     /// Where LUN identities and reservations are stored.
@@ -97,8 +98,6 @@ impl Default for ServeSpec {
     }
 }
 
-const OTHER_PORT: &str = "give one of them another port (0.0.0.0 and [::] cover every address of the host)";
-
 /// How to give a target an access rule on the command line.
 pub const RULE_FLAGS: &str =
     "add --allow-initiator NAME, --allow-from NETWORK, --chap-user or --allow-anyone";
@@ -108,9 +107,8 @@ pub const RULE_KEYS: &str = "add `initiator = [{ name = \"NAME\" }]`, `allow_fro
                              `others = \"allow\"` for anyone, below its `name`";
 
 /// The refusal of a target without an access rule on the network address `portal`.
-pub fn needs_rule(name: Option<&IscsiName>, portal: SocketAddr, advice: &str) -> String {
-    let target = name.map_or_else(|| "the target".into(), |name| format!("target {name}"));
-    format!("{target} has no access rule, so no other host could log in at the portal {portal}; {advice}")
+pub fn needs_rule(name: Option<&IscsiName>, portal: SocketAddr, advice: &'static str) -> SettingError {
+    SettingError::NoRule { target: name.cloned(), portal, advice }
 }
 
 impl ServeSpec {
@@ -122,12 +120,12 @@ impl ServeSpec {
 
     /// The portals to bind at the start. The default ones are on loopback while no target admits other hosts.
     /// A server without targets exposes nothing, and listens everywhere for those that `ctl` adds.
-    pub fn listeners(&self) -> Vec<PortalSpec> {
+    pub fn listeners(&self) -> Vec<PortalConfig> {
         let is_local = self.chooses_portals()
             && !self.targets.is_empty()
             && !self.targets.iter().any(|target| target.access.has_rule());
         let mut portals = self.portals.clone();
-        for PortalSpec { listen, .. } in portals.iter_mut().filter(|_| is_local) {
+        for PortalConfig { listen, .. } in portals.iter_mut().filter(|_| is_local) {
             listen.set_ip(if listen.is_ipv4() {
                 Ipv4Addr::LOCALHOST.into()
             } else {
@@ -146,7 +144,7 @@ impl ServeSpec {
 
     /// Refuses a target without an access rule if there is a [network portal](Self::network_portal). `advice`
     /// says how to add a rule.
-    pub fn check_rules(&self, advice: &str) -> Result<(), String> {
+    pub fn check_rules(&self, advice: &'static str) -> Result<(), SettingError> {
         match (self.network_portal(), self.targets.iter().find(|target| !target.access.has_rule())) {
             (Some(portal), Some(target)) => Err(needs_rule(target.name.as_ref(), portal, advice)),
             _ => Ok(()),
@@ -191,7 +189,7 @@ impl ServeSpec {
     }
 
     /// The server's I/O engine and memory budget. Fails if io_uring is required and unavailable.
-    pub fn io_config(&self) -> Result<IoConfig, String> {
+    pub fn io_config(&self) -> Result<IoConfig, SettingError> {
         let mut config = IoConfig::default();
         config.engine = self.engine.resolve()?;
         config.memory_budget = self.memory_budget;
@@ -236,25 +234,19 @@ impl ServeSpec {
     }
 
     /// Refuses a LUN that needs fault injection, unless that is allowed.
-    pub fn check_faults(&self, lun: &LunSettings) -> Result<(), String> {
+    pub fn check_faults(&self, lun: &LunSettings) -> Result<(), SettingError> {
         if self.faults || lun.volatile_cache.is_none() {
             return Ok(());
         }
-        Err(format!(
-            "{}: `volatile_cache` needs fault injection: start `serve` with --allow-faults, or set `faults = true`",
-            lun.path.display()
-        ))
+        Err(SettingError::NeedsFaults(lun.path.clone()))
     }
 
     /// Checks that all listen addresses can be bound together.
-    ///
-    /// # Errors
-    /// Names two addresses that conflict.
-    pub fn check_addresses(&self) -> Result<(), String> {
+    pub fn check_addresses(&self) -> Result<(), SettingError> {
         let mut portals = self.portals.iter().map(|portal| portal.listen);
         while let Some(portal) = portals.next() {
             if let Some(other) = portals.clone().find(|other| exclude_each_other(portal, *other)) {
-                return Err(format!("two portals cannot listen on {portal} and on {other}: {OTHER_PORT}"));
+                return Err(SettingError::SamePort(portal, other));
             }
             // The control interface's [::] is dual-stack.
             let excludes = |web: &SocketAddr| {
@@ -262,9 +254,7 @@ impl ServeSpec {
                     || web.ip() == Ipv6Addr::UNSPECIFIED && web.port() == portal.port()
             };
             if let Some(web) = self.web.as_ref().map(|web| web.listen).filter(excludes) {
-                return Err(format!(
-                    "a portal listens on {portal}, so the control interface cannot listen on {web}: {OTHER_PORT}"
-                ));
+                return Err(SettingError::WebPort { portal, web });
             }
         }
         Ok(())
@@ -301,6 +291,13 @@ pub struct TargetSpec {
 }
 
 impl TargetSpec {
+    /// Warnings about its name, its secrets and the names in its access list.
+    pub fn notes(&self) -> impl Iterator<Item = String> {
+        let secrets = self.access.credentials().filter_map(Credential::note);
+        let selectors = self.access.entries.keys().filter_map(Selector::note);
+        self.name.as_ref().and_then(name::note).into_iter().chain(secrets).chain(selectors)
+    }
+
     /// The LUNs that have an image.
     pub fn images(&self) -> impl Iterator<Item = (u16, &LunSettings)> {
         self.luns.iter().filter_map(|(number, source)| match source {
@@ -322,12 +319,12 @@ pub enum LunSource {
 
 impl ServeSpec {
     /// Checks the options of the RBD LUNs.
-    pub fn check_rbd(&self) -> Result<(), String> {
+    pub fn check_rbd(&self) -> Result<(), SettingError> {
         for source in self.targets.iter().flat_map(|target| target.luns.values()) {
             match source {
                 LunSource::Image(lun) if is_rbd(&lun.path) => {
                     ceph::needs_aptpl(&self.settings)?;
-                    ceph::image_of(&lun.image()).map_err(|error| error.to_string())?;
+                    ceph::image_of(&lun.image()).map_err(SettingError::value)?;
                 }
                 LunSource::SameAs(origin) if self.image(origin).is_some_and(|lun| is_rbd(&lun.path)) => {
                     return Err(ceph::no_same_as(origin));
@@ -341,18 +338,24 @@ impl ServeSpec {
     /// Validates the RBD and gateway settings. On a gateway, also sets the portal group and shortens the
     /// default ping timers.
     #[cfg(feature = "cli")]
-    pub fn apply_ceph(&mut self) -> Result<(), String> {
+    pub fn apply_ceph(&mut self) -> Result<(), SettingError> {
         self.check_rbd()?;
         if self.ceph.group.is_some() && self.ceph.gateway.is_none() {
-            return Err("a member of a group needs a name; add --gateway or `gateway`".into());
+            return Err(SettingError::Combination(
+                "a member of a group needs a name; add --gateway or `gateway`",
+            ));
         }
         let Some(name) = &self.ceph.gateway else { return Ok(()) };
-        gateway::check_name(name)?;
+        gateway::check_name(name).map_err(SettingError::value)?;
         if self.targets.iter().any(|target| target.name.is_none()) {
-            return Err("--gateway needs --iqn, with the same name on every gateway".into());
+            return Err(SettingError::Combination(
+                "--gateway needs --iqn, with the same name on every gateway",
+            ));
         }
         if self.targets.iter().any(|target| !matches!(target.portal_groups, PortalGroups::All)) {
-            return Err("a gateway has a single portal group; remove `portal_groups`".into());
+            return Err(SettingError::Combination(
+                "a gateway has a single portal group; remove `portal_groups`",
+            ));
         }
         self.portals.iter_mut().for_each(|portal| portal.group = gateway::portal_group(name));
         let (session, default) = (&mut self.settings.session, Settings::default().session);

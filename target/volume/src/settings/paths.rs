@@ -68,10 +68,3 @@ pub(crate) fn local_state(state: &StateLocation) -> Result<PathBuf, &'static str
             .ok_or("HOME is not set; name a state directory with --state"),
     }
 }
-
-/// `path` as seen from `folder`, so that it stays valid when both are moved together. Both are canonical.
-pub(crate) fn relative(path: &Path, folder: &Path) -> PathBuf {
-    let common = path.components().zip(folder.components()).take_while(|(a, b)| a == b).count();
-    let up = folder.components().skip(common).map(|_| std::path::Component::ParentDir);
-    up.chain(path.components().skip(common)).collect()
-}

@@ -2,16 +2,17 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::spec::{Announce, host_of};
+use super::spec::announce_text;
+use crate::server::config::Announce;
 
 /// The `HOST:PORT`s under which a portal bound to `bound` is reached, the most useful first, at least one.
 /// `interfaces` are the addresses of the host.
 #[must_use]
 pub fn reachable(bound: SocketAddr, announce: Option<&Announce>, interfaces: &[IpAddr]) -> Vec<String> {
-    if let Some(announce) = announce {
-        return vec![format!("{}:{}", announce.host, announce.port.unwrap_or(bound.port()))];
+    if let Some(Announce { host, port }) = announce {
+        return vec![announce_text(&Announce { host: host.clone(), port: port.or(Some(bound.port())) })];
     }
-    let shown = |ip: IpAddr| format!("{}:{}", host_of(ip), bound.port());
+    let shown = |ip: IpAddr| SocketAddr::new(ip, bound.port()).to_string();
     if !bound.ip().is_unspecified() {
         return vec![shown(bound.ip())];
     }
@@ -53,7 +54,7 @@ mod tests {
     }
 
     fn at(bound: &str, announce: Option<&str>) -> Vec<String> {
-        let announce = announce.map(|text| text.parse().unwrap());
+        let announce = announce.map(|text| crate::settings::spec::parse_announce(text).unwrap());
         reachable(bound.parse().unwrap(), announce.as_ref(), &interfaces())
     }
 

@@ -12,8 +12,10 @@ use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::text::address::{HostPort, TargetAddress};
 use zeroize::Zeroizing;
 
-use crate::image::{Allocation, DiskFormat, Format};
+use super::error::SettingError;
+use crate::image::{Allocation, DiskFormat};
 use crate::limits::{CHAP_SECRET_LEN_MAX, SERIAL_LEN_MAX};
+pub use crate::server::config::{Announce, PortalConfig, PortalConfig as PortalSpec};
 
 /// The port that IANA assigned to iSCSI targets; above 1024, so no privilege is needed.
 pub const DEFAULT_PORT: u16 = 3260;
@@ -49,17 +51,6 @@ pub enum Control {
     Absent,
 }
 
-/// A network portal.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PortalSpec {
-    /// Address and port to listen on; port 0 takes any free one.
-    pub listen: SocketAddr,
-    /// The address that SendTargets reports instead of `listen`.
-    pub announce: Option<Announce>,
-    /// The portal group.
-    pub group: PortalGroupTag,
-}
-
 /// A LUN of a target, written `TARGET/NUMBER`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LunAddress {
@@ -76,24 +67,24 @@ impl fmt::Display for LunAddress {
 }
 
 impl FromStr for LunAddress {
-    type Err = String;
+    type Err = SettingError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} does not name a LUN: write TARGET/NUMBER");
+    fn from_str(text: &str) -> Result<Self, SettingError> {
+        let wrong = || SettingError::LunAddress(text.into());
         let (target, number) = text.rsplit_once('/').ok_or_else(wrong)?;
         let number = number.parse().map_err(|_| wrong())?;
-        let target = IscsiName::foreign(target).map_err(|error| format!("{}: {error}", wrong()))?;
+        let target = IscsiName::foreign(target).map_err(|error| SettingError::at(wrong(), error))?;
         Ok(Self { target, number })
     }
 }
 
-/// A logical unit. The public alias in `compat` sets `F` to [`Format`].
+/// A logical unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LunSpec<F = DiskFormat> {
+pub struct LunSpec {
     /// The image.
     pub path: PathBuf,
     /// Its format; by default the one it was last served with, else detected from name and content.
-    pub format: Option<F>,
+    pub format: Option<DiskFormat>,
     /// How to create the image when it is missing; without this a missing image is an error.
     pub create: Option<CreateSpec>,
     /// Logical block size in bytes, 512 or 4096; by default the image's. Applies to a new image, and to a raw
@@ -106,26 +97,6 @@ pub struct LunSpec<F = DiskFormat> {
     pub removable: bool,
     /// A serial number to use instead of the stored one.
     pub serial: Option<Serial>,
-}
-
-impl<F: Copy> LunSpec<F> {
-    fn with_format<G>(&self, format: Option<G>) -> LunSpec<G> {
-        let Self { path, create, logical_block, read_only, removable, serial, .. } = self.clone();
-        LunSpec { path, format, create, logical_block, read_only, removable, serial }
-    }
-}
-
-impl LunSpec {
-    /// Converts the spec for the built-in drivers. A format that only QEMU reads becomes `None`.
-    pub fn builtin(&self) -> LunSpec<Format> {
-        self.with_format(self.format.and_then(DiskFormat::known))
-    }
-}
-
-impl LunSpec<Format> {
-    pub fn current(&self) -> LunSpec {
-        self.with_format(self.format.map(DiskFormat::Builtin))
-    }
 }
 
 /// How to create a missing image.
@@ -158,15 +129,15 @@ impl Authentication {
     ///
     /// # Errors
     /// Fails on a duplicate user, or mutual CHAP without a user.
-    pub fn chap(users: Vec<Credential>, mutual: Option<Credential>) -> Result<Self, String> {
+    pub fn chap(users: Vec<Credential>, mutual: Option<Credential>) -> Result<Self, SettingError> {
         for (n, user) in users.iter().enumerate() {
             if users.iter().take(n).any(|other| other.name == user.name) {
-                return Err(format!("CHAP user {:?} appears twice", user.name));
+                return Err(SettingError::Repeated("CHAP user", user.name.clone()));
             }
         }
         match (users.is_empty(), mutual) {
             (true, None) => Ok(Self::None),
-            (true, Some(_)) => Err("mutual CHAP needs at least one CHAP user".into()),
+            (true, Some(_)) => Err(SettingError::Combination("mutual CHAP needs at least one CHAP user")),
             (false, mutual) => Ok(Self::Chap { users, mutual }),
         }
     }
@@ -176,18 +147,15 @@ impl Authentication {
     ///
     /// # Errors
     /// Names a user who has the same secret.
-    pub fn check_own_secret<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
+    pub fn check_own_secret<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Result<(), SettingError> {
         let Self::Chap { mutual: Some(own), .. } = self else { return Ok(()) };
         let mut users = all.into_iter().flat_map(Self::users);
         // RFC 7143 §9.2.1: if a user had the same secret, an initiator could reflect that user's challenge to
         // this target and replay the response.
-        users.find(|user| user.secret.for_login().overlaps(&own.secret.for_login())).map_or(Ok(()), |user| {
-            Err(format!(
-                "the secret of CHAP user {:?} is also the mutual CHAP secret of {:?}: they must differ, even across \
-                 targets",
-                user.name, own.name
-            ))
-        })
+        match users.find(|user| user.secret == own.secret) {
+            Some(user) => Err(SettingError::SharedSecret { user: user.name.clone(), own: own.name.clone() }),
+            None => Ok(()),
+        }
     }
 
     pub fn users(&self) -> &[Credential] {
@@ -220,13 +188,12 @@ pub struct Credential {
 }
 
 impl Credential {
-    pub fn check_name(name: &str) -> Result<(), String> {
-        if name.is_empty() || name.len() > KEY_VALUE_LEN_MAX || name.chars().any(char::is_control) {
-            return Err(format!(
-                "a CHAP user name has 1 to {KEY_VALUE_LEN_MAX} bytes and no control characters"
-            ));
-        }
-        Ok(())
+    pub fn new(name: &str, secret: Secret) -> Result<Self, SettingError> {
+        Ok(Self { name: key_value("a CHAP user name", name)?, secret })
+    }
+
+    pub fn check_name(name: &str) -> Result<(), SettingError> {
+        key_value("a CHAP user name", name).map(drop)
     }
 
     /// A warning if the secret is short.
@@ -245,8 +212,6 @@ impl Credential {
 #[derive(Clone)]
 pub struct Secret {
     bytes: Zeroizing<Vec<u8>>,
-    /// The secret's raw bytes before text decoding. Initiators may authenticate with either form.
-    verbatim: Zeroizing<Vec<u8>>,
     pub(crate) origin: Origin,
 }
 
@@ -260,7 +225,7 @@ pub(crate) enum Origin {
 
 impl PartialEq for Secret {
     fn eq(&self, other: &Self) -> bool {
-        self.forms() == other.forms()
+        self.bytes == other.bytes
     }
 }
 
@@ -271,22 +236,17 @@ impl Secret {
     ///
     /// # Errors
     /// Fails for any other length.
-    pub fn new(bytes: Zeroizing<Vec<u8>>) -> Result<Self, String> {
+    pub fn new(bytes: Zeroizing<Vec<u8>>) -> Result<Self, SettingError> {
         Self::checked(bytes, false)
     }
 
     /// Validates the length of a secret. With `allow_short`, the minimum is one byte.
-    pub(crate) fn checked(bytes: Zeroizing<Vec<u8>>, allow_short: bool) -> Result<Self, String> {
+    pub(crate) fn checked(bytes: Zeroizing<Vec<u8>>, allow_short: bool) -> Result<Self, SettingError> {
         match bytes.len() {
-            0 if allow_short => Err("the secret is empty".into()),
-            n if n < CHAP_SECRET_LEN_MIN && !allow_short => Err(format!(
-                "the secret has {n} bytes; a CHAP secret needs at least {CHAP_SECRET_LEN_MIN} (RFC 7143 9.2.1), \
-                 unless the server has --allow-short-secrets"
-            )),
-            n if n > CHAP_SECRET_LEN_MAX => {
-                Err(format!("the secret has {n} bytes; at most {CHAP_SECRET_LEN_MAX} are supported"))
-            }
-            _ => Ok(Self { verbatim: bytes.clone(), bytes, origin: Origin::Unknown }),
+            0 if allow_short => Err(SettingError::EmptySecret),
+            len if len < CHAP_SECRET_LEN_MIN && !allow_short => Err(SettingError::ShortSecret(len)),
+            len if len > CHAP_SECRET_LEN_MAX => Err(SettingError::LongSecret(len)),
+            _ => Ok(Self { bytes, origin: Origin::Unknown }),
         }
     }
 
@@ -296,22 +256,12 @@ impl Secret {
         &self.bytes
     }
 
-    /// Sets `other` as this secret's undecoded form, which is also accepted; see [`ChapSecret::or_verbatim`].
-    pub(crate) fn or_verbatim(self, other: Self) -> Self {
-        Self { verbatim: other.bytes, ..self }
-    }
-
     pub(crate) fn read_from(self, origin: Origin) -> Self {
         Self { origin, ..self }
     }
 
-    /// The decoded secret, and its raw bytes before text decoding.
-    pub(crate) fn forms(&self) -> [&[u8]; 2] {
-        [&self.bytes, &self.verbatim]
-    }
-
     pub(crate) fn for_login(&self) -> ChapSecret {
-        ChapSecret::new(self.bytes()).or_verbatim(&self.verbatim)
+        ChapSecret::new(self.bytes())
     }
 }
 
@@ -352,57 +302,41 @@ impl Serial {
 }
 
 impl FromStr for Serial {
-    type Err = String;
+    type Err = SettingError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, SettingError> {
         let printable = text.bytes().all(|b| (0x20..0x7f).contains(&b));
         if text.is_empty() || text.len() > SERIAL_LEN_MAX || !printable || text.trim() != text {
-            return Err(format!(
-                "serial number {text:?} must be 1 to {SERIAL_LEN_MAX} printable ASCII characters without leading or trailing spaces"
-            ));
+            return Err(SettingError::Serial(text.into()));
         }
         Ok(Self(text.into()))
     }
 }
 
-/// The address of a portal as announced to initiators: a host and an optional port.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Announce {
-    /// A name or an address; an IPv6 address in brackets.
-    pub host: String,
-    /// The port; by default the one on which the portal listens.
-    pub port: Option<u16>,
-}
-
-impl fmt::Display for Announce {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.host)?;
-        self.port.map_or(Ok(()), |port| write!(f, ":{port}"))
+/// Parses the address of a portal as it is announced to initiators: `HOST[:PORT]`.
+pub fn parse_announce(text: &str) -> Result<Announce, SettingError> {
+    let wrong = || SettingError::Announce(text.into());
+    let HostPort { host, port, .. } =
+        HostPort::parse(text).filter(|address| address.port != Some(0)).ok_or_else(wrong)?;
+    match host.parse::<IpAddr>() {
+        Ok(ip) => Ok(Announce { host: ip.to_string(), port }),
+        // Reject an IPv6 address with a zone ID, which is meaningless on another host.
+        Err(_) if text.contains(['[', '%']) => Err(wrong()),
+        Err(_) => Ok(Announce { host: host.into(), port }),
     }
 }
 
-impl FromStr for Announce {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong =
-            || format!("announced address {text:?} is not HOST or HOST:PORT (an IPv6 address in brackets)");
-        let HostPort { host, port, .. } =
-            HostPort::parse(text).filter(|address| address.port != Some(0)).ok_or_else(wrong)?;
-        match host.parse() {
-            Ok(ip) => Ok(Self { host: host_of(ip), port }),
-            // Reject an IPv6 address with a zone ID, which is meaningless on another host.
-            Err(_) if text.contains(['[', '%']) => Err(wrong()),
-            Err(_) => Ok(Self { host: host.into(), port }),
-        }
-    }
+/// The inverse of [`parse_announce`].
+pub fn announce_text(Announce { host, port }: &Announce) -> String {
+    let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+    if host.contains(':') { format!("[{host}]{port}") } else { format!("{host}{port}") }
 }
 
 /// The default portals: the IPv4 and IPv6 wildcard addresses.
 #[must_use]
-pub fn default_portals() -> Vec<PortalSpec> {
+pub fn default_portals() -> Vec<PortalConfig> {
     let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-    any.map(|ip| PortalSpec {
+    any.map(|ip| PortalConfig {
         listen: SocketAddr::new(ip, DEFAULT_PORT),
         announce: None,
         group: PortalGroupTag(1),
@@ -410,38 +344,30 @@ pub fn default_portals() -> Vec<PortalSpec> {
     .into()
 }
 
-/// Formats the host part of a portal, with brackets around an IPv6 address.
-#[must_use]
-pub fn host_of(ip: IpAddr) -> String {
-    match ip {
-        IpAddr::V4(ip) => ip.to_string(),
-        IpAddr::V6(ip) => format!("[{ip}]"),
-    }
-}
-
 /// Parses a listen address: `ADDR:PORT`, or `ADDR` for port 3260.
 ///
 /// # Errors
 /// Fails unless the address is numeric and the port valid.
-pub fn parse_listen(text: &str) -> Result<SocketAddr, String> {
+pub fn parse_listen(text: &str) -> Result<SocketAddr, SettingError> {
     HostPort::parse(text).and_then(|address| address.into_socket(DEFAULT_PORT)).ok_or_else(|| {
-        format!("{text:?} is not a valid listen address: expected ADDR:PORT with a numeric address, such as 0.0.0.0:3260 or [::]:3260")
+        SettingError::syntax(text, "a valid listen address: expected ADDR:PORT with a numeric address, such as 0.0.0.0:3260 or [::]:3260")
     })
 }
 
 /// The port of the control interface over TCP when none is given.
-pub const WEB_PORT: u16 = 9260;
+const WEB_PORT: u16 = 9260;
 
 /// Parses an address for the control interface: `ADDR:PORT`, or `ADDR` for port 9260.
 ///
 /// # Errors
 /// Fails unless the address is numeric and the port valid.
-pub fn parse_web(text: &str) -> Result<SocketAddr, String> {
+pub fn parse_web(text: &str) -> Result<SocketAddr, SettingError> {
     // Also accept the URL that `serve` prints.
     let bare = text.strip_prefix("http://").map_or(text, |rest| rest.trim_end_matches('/'));
     HostPort::parse(bare).and_then(|address| address.into_socket(WEB_PORT)).ok_or_else(|| {
-        format!(
-            "{text:?} is not a valid listen address: expected ADDR:PORT with a numeric address, such as 127.0.0.1:{WEB_PORT}"
+        SettingError::syntax(
+            text,
+            "a valid listen address: expected ADDR:PORT with a numeric address, such as 127.0.0.1:9260",
         )
     })
 }
@@ -450,9 +376,14 @@ pub fn parse_web(text: &str) -> Result<SocketAddr, String> {
 ///
 /// # Errors
 /// Fails if it is empty, too long for a login key, or has control characters.
-pub fn alias(text: &str) -> Result<String, String> {
+pub fn alias(text: &str) -> Result<String, SettingError> {
+    key_value("an alias", text)
+}
+
+/// Validates text that is sent as the value of a login key.
+fn key_value(what: &'static str, text: &str) -> Result<String, SettingError> {
     if text.is_empty() || text.len() > KEY_VALUE_LEN_MAX || text.chars().any(char::is_control) {
-        return Err(format!("an alias has 1 to {KEY_VALUE_LEN_MAX} bytes and no control characters"));
+        return Err(SettingError::KeyValue(what));
     }
     Ok(text.to_owned())
 }
@@ -461,9 +392,9 @@ pub fn alias(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// Fails if the text has neither form.
-pub fn redirect_to(text: &str) -> Result<TargetAddress, String> {
+pub fn redirect_to(text: &str) -> Result<TargetAddress, SettingError> {
     lunkeep_common::text::url::portal(text)
-        .map_err(|_| format!("{text:?} is not HOST or HOST:PORT (an IPv6 address in brackets)"))
+        .map_err(|_| SettingError::syntax(text, "HOST or HOST:PORT (an IPv6 address in brackets)"))
 }
 
 #[cfg(test)]
@@ -507,19 +438,19 @@ mod tests {
 
     #[test]
     fn announced_address_may_be_host_name_or_ip_address() {
-        for (text, shown) in [
-            ("storage.example", "storage.example"),
-            ("storage.example:860", "storage.example:860"),
-            ("10.0.2.2:3260", "10.0.2.2:3260"),
-            ("10.0.2.2:3260,1", "10.0.2.2:3260"),
-            ("fd00::1", "[fd00::1]"),
-            ("[fd00::1]", "[fd00::1]"),
-            ("[fd00::1]:3261", "[fd00::1]:3261"),
+        for (text, host, port) in [
+            ("storage.example", "storage.example", None),
+            ("storage.example:860", "storage.example", Some(860)),
+            ("10.0.2.2:3260", "10.0.2.2", Some(3260)),
+            ("10.0.2.2:3260,1", "10.0.2.2", Some(3260)),
+            ("fd00::1", "fd00::1", None),
+            ("[fd00::1]", "fd00::1", None),
+            ("[fd00::1]:3261", "fd00::1", Some(3261)),
         ] {
-            assert_eq!(text.parse::<Announce>().unwrap().to_string(), shown);
+            assert_eq!(parse_announce(text).unwrap(), Announce { host: host.into(), port });
         }
         for text in ["", ":3260", "host:", "host:0", "host:x", "a b", "[host]:1", "a,b", "host:70000"] {
-            assert!(text.parse::<Announce>().is_err(), "{text}");
+            assert!(parse_announce(text).is_err(), "{text}");
         }
     }
 
@@ -535,7 +466,7 @@ mod tests {
     #[test]
     fn invalid_chap_users_are_rejected() {
         let user = credential("a", "secret-of-user-a");
-        assert_eq!(Authentication::chap(vec![], None), Ok(Authentication::None));
+        assert_eq!(Authentication::chap(vec![], None).unwrap(), Authentication::None);
         assert!(Authentication::chap(vec![user.clone()], None).is_ok());
         assert!(Authentication::chap(vec![user.clone(), user.clone()], None).is_err());
         assert!(Authentication::chap(vec![], Some(user.clone())).is_err());

@@ -5,12 +5,9 @@ use std::path::Path;
 
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
-use zeroize::Zeroizing;
 
+use super::error::{SettingError, TOKEN_LEN_MIN};
 use super::secret;
-
-/// Minimum token length: 96 random bits in Base64.
-pub const TOKEN_LEN_MIN: usize = 16;
 
 /// A token. Only its hash is kept, so that a comparison takes constant time for any input length.
 #[derive(Clone, PartialEq, Eq)]
@@ -27,12 +24,12 @@ impl Token {
     ///
     /// # Errors
     /// Fails if it is too short, or is not printable ASCII without spaces, as a header requires.
-    pub fn new(bytes: &[u8]) -> Result<Self, String> {
+    pub fn new(bytes: &[u8]) -> Result<Self, SettingError> {
         if bytes.len() < TOKEN_LEN_MIN {
-            return Err(format!("the token has {} bytes; it needs at least {TOKEN_LEN_MIN}", bytes.len()));
+            return Err(SettingError::ShortToken(bytes.len()));
         }
         if !bytes.iter().all(u8::is_ascii_graphic) {
-            return Err("the token has a space, or a character that is not printable ASCII".into());
+            return Err(SettingError::TokenCharacter);
         }
         Ok(Self(hash(bytes)))
     }
@@ -41,9 +38,8 @@ impl Token {
     ///
     /// # Errors
     /// Fails if the file cannot be read, and as [`Token::new`].
-    pub fn from_file(path: &Path) -> Result<Self, String> {
-        let bytes: Zeroizing<Vec<u8>> = secret::read(path)?;
-        Self::new(&bytes).map_err(|error| format!("{}: {error}", path.display()))
+    pub fn from_file(path: &Path) -> Result<Self, SettingError> {
+        Self::new(&secret::read(path)?).map_err(|error| SettingError::at(path.display(), error))
     }
 
     /// Whether `given` equals the token, in constant time.

@@ -267,10 +267,7 @@ fn parse(path: &Path, text: &str, allow_short_secrets: bool) -> Result<ServeSpec
     if text.len() as u64 > CONFIG_LEN_MAX {
         return Err(EditError::TooLong(path.into()));
     }
-    let (name, folder) = (path.display().to_string(), path.parent().unwrap_or(Path::new("")));
-    super::Parser { variable: &|name| std::env::var(name).ok(), allow_short_secrets }
-        .parse(&name, text, folder)
-        .map_err(|e| EditError::Invalid(e.into()))
+    super::parse_file(path, text, allow_short_secrets).map_err(|error| EditError::Invalid(error.into()))
 }
 
 fn text_of(raw: Option<&RawString>) -> &str {

@@ -5,12 +5,13 @@
 //! reports them. [`ConfigError`] shows either kind of error with file, line, column, key and advice.
 
 pub mod edit;
-pub mod resolve;
+mod resolve;
 pub mod secret_files;
 pub(crate) mod stored;
 pub mod tables;
 pub mod write;
 
+use std::fmt::Display;
 use std::path::Path;
 
 use lunkeep_common::config::{ConfigError, Problem, encoding};
@@ -22,24 +23,17 @@ use crate::limits::CONFIG_LEN_MAX;
 
 /// A configuration parser with its external inputs: the environment and command-line overrides.
 #[derive(Clone, Copy)]
-pub struct Parser<'a> {
+pub(super) struct Parser<'a> {
     /// Looks up an environment variable.
-    pub variable: &'a dyn Fn(&str) -> Option<String>,
+    pub(super) variable: &'a dyn Fn(&str) -> Option<String>,
     /// Allows short secrets even if the file does not set `allow_short_secrets`.
-    pub allow_short_secrets: bool,
+    pub(super) allow_short_secrets: bool,
 }
 
 impl Parser<'_> {
-    /// Reads the configuration file at `path`. Relative paths in it start at its directory.
-    pub fn load(self, path: &Path) -> Result<ServeSpec, ConfigError> {
-        self.parse(&path.display().to_string(), &read(path)?, path.parent().unwrap_or(Path::new("")))
-    }
-
     /// Parses the configuration `text`; `name` is the file name in error messages.
-    pub(crate) fn parse(self, name: &str, text: &str, folder: &Path) -> Result<ServeSpec, ConfigError> {
-        let explain = |error: toml::de::Error| {
-            ConfigError::toml(name, text, error.span(), error.message(), &tables::WORDS)
-        };
+    pub(super) fn parse(self, name: &str, text: &str, folder: &Path) -> Result<ServeSpec, ConfigError> {
+        let explain = |error| ConfigError::from_toml(name, text, &error, &tables::HINTS);
         let document = DeTable::parse(text).map_err(explain)?;
         // Reject an empty file, so that reloading a truncated file cannot remove every target.
         if document.get_ref().is_empty() {
@@ -62,17 +56,24 @@ impl Parser<'_> {
 /// # Errors
 /// Fails if the file cannot be read or decoded, or is too long.
 pub fn read(path: &Path) -> Result<String, ConfigError> {
-    let unreadable = |reason: String| ConfigError::unreadable(path.display().to_string(), &reason);
-    let file = std::fs::File::open(path).map_err(|error| unreadable(error.to_string()))?;
-    encoding::read(file, CONFIG_LEN_MAX).map_err(unreadable)
+    let unreadable =
+        |reason: &dyn Display| ConfigError::unreadable(path.display().to_string(), &reason.to_string());
+    let file = std::fs::File::open(path).map_err(|error| unreadable(&error))?;
+    encoding::read(file, CONFIG_LEN_MAX).map_err(|error| unreadable(&error))
 }
 
-/// [`Parser::load`] without command-line overrides.
-pub fn load(path: &Path, variable: &dyn Fn(&str) -> Option<String>) -> Result<ServeSpec, ConfigError> {
-    Parser { variable, allow_short_secrets: false }.load(path)
+/// Reads the configuration file at `path`. Relative paths in it start at its directory.
+pub fn load(path: &Path, allow_short_secrets: bool) -> Result<ServeSpec, ConfigError> {
+    parse_file(path, &read(path)?, allow_short_secrets)
 }
 
-/// [`Parser::parse`] without command-line overrides.
+/// Parses `text` as the content of the file at `path`, in the process's environment.
+fn parse_file(path: &Path, text: &str, allow_short_secrets: bool) -> Result<ServeSpec, ConfigError> {
+    let parser = Parser { variable: &|name| std::env::var(name).ok(), allow_short_secrets };
+    parser.parse(&path.display().to_string(), text, path.parent().unwrap_or(Path::new("")))
+}
+
+/// Parses `text` without command-line overrides. `name` is the file name in error messages.
 pub fn parse(
     name: &str,
     text: &str,

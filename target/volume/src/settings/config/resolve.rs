@@ -5,7 +5,7 @@ mod access;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::ops::{Range, RangeInclusive};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -18,18 +18,18 @@ use super::tables::{At, File, Limits, Lun, Portal, Reservations, Target, Web};
 use crate::ceph::ClientConfig;
 use crate::gateway;
 use crate::limits::{CONNECTIONS_PER_SESSION_MAX, SESSION_MEMORY_MIN};
-use crate::server::config::{ColdResetPolicy, PortalGroups, Redirect, Settings};
+use crate::server::config::{ColdResetPolicy, PortalConfig, PortalGroups, Redirect, Settings};
 use crate::settings::ceph::{CephSpec, group_name};
+use crate::settings::error::SettingError;
 use crate::settings::io;
 use crate::settings::lun::LunOption;
 use crate::settings::lun::{Kind, LunSettings};
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec, WebSpec};
-use crate::settings::name;
 use crate::settings::paths::{is_nbd, is_rbd, nbd_url};
 use crate::settings::secret;
 use crate::settings::spec::{
-    Authentication, Control, LunAddress, PortalSpec, alias, default_portals, exclude_each_other,
-    parse_listen, parse_web, redirect_to,
+    Authentication, Control, Credential, LunAddress, alias, default_portals, exclude_each_other,
+    parse_announce, parse_listen, parse_web, redirect_to,
 };
 use crate::settings::token::Token;
 use crate::store::StateLocation;
@@ -41,7 +41,7 @@ use lunkeep_common::login::chap::ChapAlgorithm;
 ///
 /// # Errors
 /// Returns all problems found.
-pub fn resolve(
+pub(super) fn resolve(
     file: File,
     folder: &Path,
     variable: &dyn Fn(&str) -> Option<String>,
@@ -70,6 +70,11 @@ impl Resolver<'_> {
         self.problems.push(Problem::new(Some(at), message, help));
     }
 
+    fn refuse<T>(&mut self, at: Range<usize>, message: impl Into<String>, help: &str) -> Option<T> {
+        self.problem(at, message, help);
+        None
+    }
+
     /// Returns the value, or records the error at its position.
     fn keep<T, E: Display>(&mut self, at: Range<usize>, result: Result<T, E>) -> Option<T> {
         result.map_err(|error| self.problem(at, error.to_string(), "")).ok()
@@ -87,6 +92,7 @@ impl Resolver<'_> {
         let discovery = file.discovery.as_ref().map_or(Authentication::None, |discovery| {
             self.authentication(&discovery.chap, discovery.mutual_chap.as_ref())
         });
+        self.notes.extend(discovery.credentials().filter_map(Credential::note));
         let mut targets: Vec<TargetSpec> = Vec::new();
         for target in &file.target {
             let spec = self.target(target);
@@ -97,6 +103,7 @@ impl Resolver<'_> {
                     "give each target its own name",
                 );
             }
+            self.notes.extend(spec.notes());
             targets.push(spec);
         }
         self.references(&file.target, &targets);
@@ -133,8 +140,6 @@ impl Resolver<'_> {
             portals,
             default_portals: default_are_used,
             state,
-            fallback_state: None,
-            is_tgtd: false,
             parent_dirs,
             targets,
             discovery,
@@ -150,6 +155,7 @@ impl Resolver<'_> {
             engine: engine.unwrap_or(default.engine),
             memory_budget: budget.unwrap_or(default.memory_budget),
             ceph,
+            ..default
         }
     }
 
@@ -251,26 +257,16 @@ impl Resolver<'_> {
         let token = match (&table.token_file, &table.token_env) {
             (Some(file), None) => self.token(file),
             (None, Some(name)) => {
-                let found = (self.variable)(name.get_ref())
-                    .ok_or_else(|| format!("the environment variable {} is not set", name.get_ref()))
-                    .and_then(|value| Token::new(value.as_bytes()));
-                self.keep(name.span(), found)
+                let value = self.variable(name);
+                value.and_then(|value| self.keep(name.span(), Token::new(value.as_bytes())))
             }
-            (None, None) => {
-                self.problem(
-                    table.listen.span(),
-                    "the network control interface requires a token",
-                    "add `token_file` or `token_env`",
-                );
-                None
-            }
+            (None, None) => self.refuse(
+                table.listen.span(),
+                "the network control interface requires a token",
+                "add `token_file` or `token_env`",
+            ),
             (Some(_), Some(name)) => {
-                self.problem(
-                    name.span(),
-                    "`token_file` and `token_env` are both set",
-                    "remove one of the two",
-                );
-                None
+                self.refuse(name.span(), "`token_file` and `token_env` are both set", "remove one of the two")
             }
         };
         let read_token = table.read_token_file.as_ref().and_then(|file| self.token(file));
@@ -278,31 +274,37 @@ impl Resolver<'_> {
     }
 
     fn token(&mut self, file: &At<String>) -> Option<Token> {
-        let path = self.folder.join(file.get_ref());
-        if secret::is_exposed(&path) {
-            self.notes.push(secret::exposed_note(&path));
-        }
+        let path = self.secret_path(file);
         self.keep(file.span(), Token::from_file(&path))
+    }
+
+    fn secret_path(&mut self, file: &At<String>) -> PathBuf {
+        let path = self.folder.join(file.get_ref());
+        self.notes.extend(secret::exposure(&path));
+        path
+    }
+
+    fn variable(&mut self, name: &At<String>) -> Option<String> {
+        let value = (self.variable)(name.get_ref());
+        self.keep(name.span(), value.ok_or_else(|| SettingError::NoVariable(name.get_ref().clone())))
     }
 
     fn within(&mut self, value: Option<&At<u32>>, range: RangeInclusive<u32>) -> Option<u32> {
         let value = value?;
-        let inside = range.contains(value.get_ref());
-        if !inside {
-            self.problem(
-                value.span(),
-                format!("expected a number from {} to {}", range.start(), range.end()),
-                "",
-            );
+        if range.contains(value.get_ref()) {
+            return Some(*value.get_ref());
         }
-        inside.then_some(*value.get_ref())
+        self.refuse(value.span(), format!("expected a number from {} to {}", range.start(), range.end()), "")
     }
 
-    fn portals(&mut self, tables: &[Portal]) -> Vec<PortalSpec> {
-        let mut portals: Vec<PortalSpec> = Vec::new();
+    fn portals(&mut self, tables: &[Portal]) -> Vec<PortalConfig> {
+        let mut portals: Vec<PortalConfig> = Vec::new();
         for table in tables {
             let listen = self.keep(table.listen.span(), parse_listen(table.listen.get_ref()));
-            let announce = table.announce.as_ref().and_then(|announce| self.parsed(announce));
+            let announce = table
+                .announce
+                .as_ref()
+                .and_then(|text| self.keep(text.span(), parse_announce(text.get_ref())));
             let group = table.group.as_ref().map_or(1, |group| *group.get_ref());
             if let Some(at) = table.group.as_ref().filter(|group| *group.get_ref() == 0) {
                 self.problem(at.span(), "portal group tags begin at 1", "write a number from 1 to 65535");
@@ -315,14 +317,13 @@ impl Resolver<'_> {
                     "remove one of the two",
                 );
             }
-            portals.push(PortalSpec { listen, announce, group: PortalGroupTag(group) });
+            portals.push(PortalConfig { listen, announce, group: PortalGroupTag(group) });
         }
         portals
     }
 
     fn target(&mut self, table: &Target) -> TargetSpec {
         let name = self.keep(table.name.span(), IscsiName::foreign(table.name.get_ref()));
-        self.notes.extend(name.as_ref().and_then(name::note));
         let alias = table.alias.as_ref().and_then(|text| self.keep(text.span(), alias(text.get_ref())));
         let mut luns = BTreeMap::new();
         for (place, lun) in table.lun.iter().enumerate() {
@@ -391,25 +392,18 @@ impl Resolver<'_> {
                     let help = "set this on the LUN that has the `path`";
                     self.problem(value.span(), "only `number` can be combined with `same_as`", help);
                 }
-                let address = self.parsed::<LunAddress>(same_as)?;
-                Some(LunSource::SameAs(address))
+self.parsed(same_as).map(LunSource::SameAs)
             }
-            (Some(_), Some(same_as)) => {
-                self.problem(
+            (Some(_), Some(same_as)) => self.refuse(
                     same_as.span(),
                     "`path` and `same_as` are both set",
                     "remove one: a LUN either has its own image or exports the logical unit of another target",
-                );
-                None
-            }
-            (None, None) => {
-                self.problem(
+),
+            (None, None) => self.refuse(
                     table.span(),
                     "key `path` is missing in [target.lun]",
                     "add a line `path = ...`, or `same_as = \"TARGET/NUMBER\"` to export the LUN of another target",
-                );
-                None
-            }
+),
         }
     }
 
@@ -454,18 +448,19 @@ impl Resolver<'_> {
         }
         // Call `exists` only for `rbd:` names, because accessing an ordinary image could block on a hung file
         // system.
-        let is_file = |text: &str| !is_rbd(text.as_ref()) || self.folder.join(text).exists();
+        let folder = self.folder;
+        let is_file = |text: &str| !is_rbd(text.as_ref()) || folder.join(text).exists();
         let resolved = |text: &str| match Path::new(text) {
-            url if is_nbd(url) => nbd_url(url, self.folder),
-            _ if !text.is_empty() && is_file(text) => self.folder.join(text),
+            url if is_nbd(url) => nbd_url(url, folder),
+            _ if !text.is_empty() && is_file(text) => folder.join(text),
             _ => text.into(),
         };
-        let (mut lun, mut problems) = (LunSettings::of(resolved(path.get_ref())), Vec::new());
+        let mut lun = LunSettings::of(resolved(path.get_ref()));
         for (option, value) in &table.options {
             let text = value.get_ref();
             let text =
                 if option.kind == Kind::Path { &resolved(text).to_string_lossy().into() } else { text };
-            problems.extend((option.set)(&mut lun, text).err().map(|reason| (value.span(), reason)));
+            self.keep(value.span(), (option.set)(&mut lun, text));
         }
         // Skip `validate` if `size` or `from` failed to parse. The option is then unset, and would also be
         // reported as missing.
@@ -474,9 +469,8 @@ impl Resolver<'_> {
         };
         if let (Err((key, reason)), false) = (lun.validate(), table.options.iter().any(is_unset)) {
             let value = table.options.iter().find(|(option, _)| option.key == key).map(|(_, value)| value);
-            problems.push((value.unwrap_or(path).span(), reason.into()));
+            self.problem(value.unwrap_or(path).span(), reason, "");
         }
-        problems.into_iter().for_each(|(at, reason)| self.problem(at, reason, ""));
         lun
     }
 }

@@ -67,9 +67,8 @@ impl<'a> SecretFiles<'a> {
             DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
             for (path, credential) in &self.new {
                 let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-                let [_, verbatim] = credential.secret.forms();
                 // Append a newline, because one line ending is stripped when the secret is read back.
-                file.write_all(verbatim)?;
+                file.write_all(credential.secret.bytes())?;
                 file.write_all(b"\n")?;
                 file.sync_all()?;
             }

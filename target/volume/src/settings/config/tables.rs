@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use lunkeep_common::config::Dictionary;
+use lunkeep_common::config::Hints;
 use serde::Deserialize;
 use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use toml::Spanned;
@@ -30,97 +30,10 @@ const LUN_KEYS: [&str; 3 + OPTIONS.len()] = {
     keys
 };
 
-/// Every table with its keys, for error messages.
-pub const KEYS: [(&str, &[&str]); 15] = [
-    (
-        "",
-        &[
-            "state",
-            "control",
-            "parent_dirs",
-            "faults",
-            "chap_algorithms",
-            "allow_short_secrets",
-            "io_engine",
-            "gateway",
-            "group",
-            "single_path",
-            "ceph_conf",
-            "ceph_id",
-            "ceph_keyring",
-            "web",
-            "portal",
-            "discovery",
-            "limits",
-            "reservations",
-            "target",
-        ],
-    ),
-    ("web", &["listen", "token_file", "token_env", "read_token_file"]),
-    ("portal", &["listen", "announce", "group"]),
-    ("discovery", &["chap", "mutual_chap", "allow_from"]),
-    (
-        "limits",
-        &[
-            "sessions",
-            "queue_depth",
-            "session_memory",
-            "memory_budget",
-            "max_connections",
-            "error_recovery_level",
-            "login_timeout",
-            "ping_interval",
-            "ping_timeout",
-            "drain_timeout",
-        ],
-    ),
-    ("reservations", &["force_aptpl", "cold_reset"]),
-    (
-        "target",
-        &[
-            "name",
-            "alias",
-            "lun",
-            "chap",
-            "mutual_chap",
-            "initiator",
-            "others",
-            "login",
-            "allow_from",
-            "portal_groups",
-            "redirect",
-        ],
-    ),
-    ("target.lun", &LUN_KEYS),
-    ("target.initiator", &["name", "from", "luns", "read_only", "chap", "mutual_chap"]),
-    ("target.initiator.chap", &["user", "secret_file", "secret_env"]),
-    ("target.initiator.mutual_chap", &["user", "secret_file", "secret_env"]),
-    ("target.chap", &["user", "secret_file", "secret_env"]),
-    ("target.mutual_chap", &["user", "secret_file", "secret_env"]),
-    ("target.redirect", &["to", "permanent"]),
-    (
-        "target.login",
-        &[
-            "preset",
-            "header_digest",
-            "data_digest",
-            "initial_r2t",
-            "immediate_data",
-            "max_recv_data_segment_length",
-            "max_burst_length",
-            "first_burst_length",
-            "max_outstanding_r2t",
-            "max_connections",
-            "error_recovery_level",
-            "default_time2wait",
-            "default_time2retain",
-        ],
-    ),
-];
-
-/// The valid keys, and hints for common mistakes, for error messages.
-pub const WORDS: Dictionary = Dictionary {
-    keys: &KEYS,
+/// What error messages say about the tables, and about common mistakes.
+pub const HINTS: Hints = Hints {
+    arrays: &["portal", "target", "lun", "initiator", "chap"],
+    tables: &["web", "discovery", "limits", "reservations", "mutual_chap", "redirect", "login"],
     elsewhere: &[
         ("iqn", "the key is `name`"),
         ("file", "the key is `path`"),
@@ -134,13 +47,13 @@ pub const WORDS: Dictionary = Dictionary {
         ("luns", "write one [[target.lun]] for each LUN"),
         ("disk", "write one [[target.lun]] for each disk"),
     ],
-    same_as: &[("discovery.", "target.")],
 };
 
 /// Configuration file
 ///
-/// The file is UTF-8 or UTF-16. Unknown keys are errors, and relative paths start at the file's directory. In
-/// sizes, `K` to `P` are powers of 1024, also in `10GB`. A server without targets needs `state` or `control`.
+/// The file is UTF-8, or UTF-16 with a byte order mark. Unknown keys are errors, and relative paths start at
+/// the file's directory. In sizes, `K` to `P` are powers of 1024, also in `10GB`. A server without targets
+/// needs `state` or `control`.
 ///
 /// [Flags](lunkeep-target.md#serve) override the server's keys, and `--parent-dir` adds to them. Flags that
 /// describe a target cannot be combined with a file.
@@ -376,7 +289,7 @@ impl<'de> Deserialize<'de> for LunKey {
     }
 }
 
-pub fn as_text<T: ToString>(value: &At<T>) -> At<String> {
+fn as_text<T: ToString>(value: &At<T>) -> At<String> {
     At::new(value.span(), value.get_ref().to_string())
 }
 
@@ -452,8 +365,8 @@ pub enum Protection {
 pub struct Chap {
     /// CHAP name.
     pub user: At<String>,
-    /// 12 to 255 bytes, or fewer with `allow_short_secrets` (Windows accepts 12 to 16). UTF-16 is decoded;
-    /// byte order marks and trailing blank lines are ignored.
+    /// 12 to 255 bytes, or fewer with `allow_short_secrets` (Windows accepts 12 to 16). Text is UTF-8, or
+    /// UTF-16 with a byte order mark; trailing blank lines are ignored.
     pub secret_file: Option<At<String>>,
     /// Environment variable with the secret.
     pub secret_env: Option<At<String>>,

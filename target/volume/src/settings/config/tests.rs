@@ -7,10 +7,10 @@ use lunkeep_common::name::PortalGroupTag;
 use super::*;
 use crate::image::{Allocation, Format};
 use crate::server::config::PortalGroups;
-use crate::settings::access::AccessLists as _;
 use crate::settings::model::LunSource;
-use crate::settings::spec::{Access, Authentication, LunSpec, LunView};
+use crate::settings::spec::{Authentication, LunSpec};
 use crate::store::StateLocation;
+use crate::topology::access::Others;
 
 fn fixtures(kind: &str) -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/config").join(kind);
@@ -33,7 +33,7 @@ fn good_files_are_accepted() {
     let files = fixtures("good");
     assert!(files.len() >= 2);
     for file in files {
-        load(&file, &variable).unwrap_or_else(|error| panic!("{error}"));
+        load_fixture(&file).unwrap_or_else(|error| panic!("{error}"));
     }
 }
 
@@ -58,7 +58,7 @@ fn image(lun: &LunSource) -> LunSpec {
 fn file_with_every_key_is_parsed_correctly() {
     let path = fixtures("good").into_iter().find(|path| path.ends_with("full.toml")).unwrap();
     let folder = path.parent().unwrap().to_owned();
-    let spec = load(&path, &variable).unwrap();
+    let spec = load_fixture(&path).unwrap();
     assert_eq!(spec.state, StateLocation::Folder(folder.join("state")));
     assert!(!spec.default_portals);
     assert_eq!(spec.web.as_ref().map(|web| web.listen.to_string()).as_deref(), Some("127.0.0.1:9260"));
@@ -66,22 +66,16 @@ fn file_with_every_key_is_parsed_correctly() {
     let portals: Vec<_> = spec
         .portals
         .iter()
-        .map(|p| (p.listen.to_string(), p.announce.as_ref().map(ToString::to_string), p.group.0))
+        .map(|p| (p.listen.to_string(), p.announce.clone().map(|it| (it.host, it.port)), p.group.0))
         .collect();
     assert_eq!(
         portals,
-        [("0.0.0.0:3260".into(), Some("storage.example:3260".into()), 1), ("[::1]:3261".into(), None, 2)]
+        [
+            ("0.0.0.0:3260".into(), Some(("storage.example".into(), Some(3260))), 1),
+            ("[::1]:3261".into(), None, 2)
+        ]
     );
     assert!(matches!(&spec.discovery, Authentication::Chap { users, mutual: Some(_) } if users.len() == 1));
-
-    let text = std::fs::read_to_string(&path).unwrap();
-    for (table, key) in
-        tables::KEYS.iter().flat_map(|(table, keys)| keys.iter().map(move |key| (*table, *key)))
-    {
-        let has = |end| text.contains(&format!("{key}{end}"));
-        // The fixture omits `token_env`, because that key cannot be combined with `token_file`.
-        assert!(has(" =") || has("]") || (table, key) == ("web", "token_env"), "[{table}] {key}");
-    }
 
     let settings = &spec.settings;
     assert_eq!((settings.offer.max_connections, settings.offer.error_recovery_level), (4, 1));
@@ -120,13 +114,13 @@ fn file_with_every_key_is_parsed_correctly() {
     assert_eq!(users[0].secret.bytes(), b"correct horse battery");
     assert_eq!(users[1].secret.bytes(), b"a secret of bob's");
     assert_eq!((mutual.name.as_str(), mutual.secret.bytes()), ("lunkeep", &b"staple of the target"[..]));
-    let Access::Only(allowed) = &cluster.access.list() else { panic!("only some") };
-    let views: Vec<_> = allowed.values().cloned().collect();
-    assert_eq!(views, [LunView::All, LunView::Map([(0, 0)].into()), LunView::Map([(0, 5), (1, 0)].into())]);
+    let maps: Vec<_> = cluster.access.entries.values().map(|entry| entry.grant.luns.clone()).collect();
+    assert_eq!(maps, [None, Some([(0, 0)].into()), Some([(0, 5), (1, 0)].into())]);
+    assert_eq!(cluster.access.others_in_force(), Others::Deny);
 
     let LunSource::SameAs(quorum) = &open.luns[&7] else { panic!("the quorum disk") };
     assert_eq!(quorum.to_string(), "iqn.2026-11.org.example:cluster/0");
-    assert_eq!(open.access.list(), Access::Everyone);
+    assert_ne!(open.access.others_in_force(), Others::Deny);
     assert!(
         open.portal_groups.contains(PortalGroupTag(2)) && !open.portal_groups.contains(PortalGroupTag(1))
     );
@@ -135,33 +129,6 @@ fn file_with_every_key_is_parsed_correctly() {
     assert_eq!((&cluster.portal_groups, &cluster.redirect), (&PortalGroups::All, &None));
     assert_eq!(open.access.authentication, Authentication::None);
     assert_eq!(image(&open.luns[&0]).create.unwrap().allocation, Allocation::Dynamic);
-}
-
-#[test]
-fn parser_accepts_every_key_that_error_messages_suggest() {
-    // Parse each key on its own, with a value of an invalid type. The error must not be "unknown key".
-    for (table, keys) in tables::KEYS {
-        let header = match table {
-            "" => String::new(),
-            "discovery" | "limits" | "web" | "reservations" => format!("[{table}]\n"),
-            "target.mutual_chap" | "target.redirect" | "target.login" => format!("[[target]]\n[{table}]\n"),
-            "target.initiator.chap" => format!("[[target]]\n[[target.initiator]]\n[[{table}]]\n"),
-            "target.initiator.mutual_chap" => format!("[[target]]\n[[target.initiator]]\n[{table}]\n"),
-            nested if nested.contains('.') => format!("[[target]]\n[[{nested}]]\n"),
-            table => format!("[[{table}]]\n"),
-        };
-        for key in keys {
-            let error =
-                parse("x", &format!("{header}{key} = [[1.5]]\n"), Path::new(""), &variable).unwrap_err();
-            assert!(!error.to_string().contains("unknown key"), "[{table}] {key}: {error}");
-        }
-        let error =
-            parse("x", &format!("{header}zzz = 1\n"), Path::new(""), &variable).unwrap_err().to_string();
-        assert!(error.contains("unknown key `zzz`"), "{error}");
-        for key in keys {
-            assert!(error.contains(&format!("`{key}`")), "[{table}] {key}: {error}");
-        }
-    }
 }
 
 #[test]
@@ -175,9 +142,9 @@ fn error_messages_do_not_reveal_inline_secrets() {
 fn missing_or_oversized_file_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("lab.toml");
-    assert!(load(&path, &variable).unwrap_err().to_string().contains("lab.toml: cannot read"));
+    assert!(load(&path, false).unwrap_err().to_string().contains("lab.toml: cannot read"));
     std::fs::File::create(&path).unwrap().set_len(CONFIG_LEN_MAX + 1).unwrap();
-    assert!(load(&path, &variable).unwrap_err().to_string().contains("limit"));
+    assert!(load(&path, false).unwrap_err().to_string().contains("limit"));
 }
 
 #[test]

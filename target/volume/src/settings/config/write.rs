@@ -1,9 +1,10 @@
-//! Access rules and login keys in the syntax of the configuration file.
+//! Access rules, login keys and LUN options in the syntax of the configuration file.
 
 use toml_edit::{Array, InlineTable, Value};
 
 use crate::settings::access::AccessRules;
 use crate::settings::login::LoginKeys;
+use crate::settings::lun::{Kind, LunSettings};
 use crate::settings::spec::{Authentication, Credential};
 use crate::topology::access::{Entry, ReadOnly, Selector};
 
@@ -83,4 +84,13 @@ pub fn login(keys: &LoginKeys) -> Option<Value> {
     };
     let table: InlineTable = keys.values().into_iter().filter_map(convert).collect();
     (!table.is_empty()).then(|| table.into())
+}
+
+/// The options of `lun` that are set.
+pub fn options(lun: &LunSettings) -> impl Iterator<Item = (&'static str, Value)> {
+    lun.options().map(|(option, text)| match (option.kind, text.parse::<i64>()) {
+        (Kind::Flag, _) => (option.key, true.into()),
+        (Kind::Number | Kind::Limit, Ok(number)) => (option.key, number.into()),
+        _ => (option.key, text.into()),
+    })
 }

@@ -22,10 +22,9 @@ impl Resolver<'_> {
             let authentication = Some(self.authentication(&own.chap, own.mutual_chap.as_ref()));
             let authentication = authentication.filter(|own| *own != Authentication::None);
             let Some(selector) = self.selector(initiator) else { continue };
-            self.notes.extend(selector.note());
             if let Err(reason) = rules.insert(selector, Entry { grant, authentication }) {
                 let at = own.name.as_ref().map_or(initiator.span(), At::span);
-                self.problem(at, reason, "put all its LUNs into one [[target.initiator]]");
+                self.problem(at, reason.to_string(), "put all its LUNs into one [[target.initiator]]");
             }
         }
         rules.sources = self.sources(table.allow_from.as_ref());
@@ -37,8 +36,7 @@ impl Resolver<'_> {
         let Initiator { name, from, .. } = table.get_ref();
         if name.is_none() && from.is_none() {
             let help = "add `name`, `from` or both; `others` of the target applies to everyone else";
-            self.problem(table.span(), "key `name` is missing in [target.initiator]", help);
-            return None;
+            return self.refuse(table.span(), "key `name` is missing in [target.initiator]", help);
         }
         let from = self.sources(from.as_ref()).0.into_iter().collect();
         let name = match name {
@@ -79,8 +77,7 @@ impl Resolver<'_> {
     pub(super) fn authentication(&mut self, users: &[At<Chap>], mutual: Option<&At<Chap>>) -> Authentication {
         let before = self.problems.len();
         let credentials: Vec<_> = users.iter().filter_map(|user| self.credential(user)).collect();
-        let own =
-            mutual.and_then(|mutual| self.credential(mutual)).inspect(secret::warn_if_secret_was_decoded);
+        let own = mutual.and_then(|mutual| self.credential(mutual));
         let at = mutual.or(users.last()).map(|chap| chap.get_ref().user.span());
         match at {
             Some(at) if self.problems.len() == before => {
@@ -95,38 +92,24 @@ impl Resolver<'_> {
 
     fn credential(&mut self, table: &At<Chap>) -> Option<Credential> {
         let chap = table.get_ref();
-        let name = chap.user.get_ref();
-        self.keep(chap.user.span(), Credential::check_name(name))?;
         let secret = match (&chap.secret_file, &chap.secret_env) {
             (Some(file), None) => {
-                let path = self.folder.join(file.get_ref());
-                if secret::is_exposed(&path) {
-                    self.notes.push(secret::exposed_note(&path));
-                }
+                let path = self.secret_path(file);
                 self.keep(file.span(), secret::file(&path, self.allow_short))
             }
             (None, Some(name)) => {
-                self.keep(name.span(), secret::environment(name.get_ref(), self.variable, self.allow_short))
+                let value = self.variable(name)?;
+                self.keep(name.span(), secret::environment(name.get_ref(), value, self.allow_short))
             }
             (None, None) => {
-                self.problem(
-                    chap.user.span(),
-                    "this user has no secret",
-                    "add `secret_file` or `secret_env`",
-                );
-                None
+                self.refuse(chap.user.span(), "this user has no secret", "add `secret_file` or `secret_env`")
             }
-            (Some(_), Some(name)) => {
-                self.problem(
-                    name.span(),
-                    "`secret_file` and `secret_env` are both set",
-                    "remove one of the two",
-                );
-                None
-            }
-        };
-        let credential = Credential { name: name.clone(), secret: secret? };
-        self.notes.extend(credential.note());
-        Some(credential)
+            (Some(_), Some(name)) => self.refuse(
+                name.span(),
+                "`secret_file` and `secret_env` are both set",
+                "remove one of the two",
+            ),
+        }?;
+        self.keep(chap.user.span(), Credential::new(chap.user.get_ref(), secret))
     }
 }
