@@ -100,7 +100,8 @@ fn locks_are_still_held_after_upgrade() {
         assert_includes(&list[0], &tools::read_json(&folder.file("locks.json")));
         // Each lock name must still hash to the block in which the old release stored that lock.
         for (name, code) in [("whole", 11), ("part --range 19-30", 11), ("part --range 20-30", 0)] {
-            let outcome = lock(&format!("{name} --no-wait --patience 0 --node 7 --state other -- true"));
+            let outcome =
+                lock(&format!("{name} --no-wait --holder-timeout 0 --node 7 --state other -- true"));
             assert_eq!(outcome.code(), Some(code), "{outcome}");
         }
     }

@@ -190,7 +190,7 @@ fn http_saves_unless_the_request_is_temporary() {
         let body = json!({"path": served.folder.name(name), "size": 1 << 20, "temporary": temporary});
         Door::Socket(served.target.socket()).ask("POST", "/v1/luns", Some(&body.to_string()))
     };
-    assert!(add("wrong.raw", json!("yes")).error().contains("`temporary` must be true or false"));
+    assert!(add("wrong.raw", json!("yes")).error().contains("`temporary`: invalid type"));
     add("kept.raw", Value::Null).json();
     add("gone.raw", json!(true)).json();
     let served = served.restart(|_| {});

@@ -275,14 +275,14 @@ fn access_is_revoked_even_if_gateway_cannot_open_an_image() {
     assert_eq!(health(&b), health(&a));
 }
 
-/// The old gateways run 0.1.1, the last release without the `group` setting.
+/// The old gateways run 0.1.3, without the `group` setting.
 #[test]
 fn gateways_can_adopt_shared_config_in_rolling_restart() {
     if !full() {
         return skip("", "waits for missing reports: tests/run --full");
     }
     let Some(site) = Site::new() else { return };
-    let Some(old) = releases::programs("0.1.1").map(|programs| programs.target) else { return };
+    let Some(old) = releases::programs("0.1.3").map(|programs| programs.target) else { return };
     let (before, after) = (site.target(&initiators(&[ONE, TWO])), site.target(&initiators(&[ONE])));
     let [a, b] = ["a", "b"].map(|name| Target::start(site.command(old, name, &before)));
     a.stop();
