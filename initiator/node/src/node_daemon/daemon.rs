@@ -37,7 +37,7 @@ use super::settings::ClusterSettings;
 use super::status::Status;
 use super::storage::{Command, StorageEvent};
 use super::watchdog::Watchdog;
-use crate::cluster::keys::{EvictionProof, Evidence, NodeId, Origin, Peers};
+use crate::cluster::keys::{EvictionProof, Evidence, NodeId, Origin};
 use crate::cluster::membership::driver::{Member, Snapshot, now};
 use crate::cluster::membership::{Event, PeerState, View};
 use crate::limits::{LEAVE_WAIT, REPORT_WAIT, TICK};
@@ -64,15 +64,12 @@ struct Daemon {
     silent: BTreeMap<NodeId, Moment>,
     absent: Absent,
     standing: Standing,
-    /// See [`Report::cgroups`].
-    cgroups: bool,
     /// See [`Report::config`].
     checksum: u32,
     /// The report that was last published.
     report: Report,
     /// The fingerprint of this node's initiator ports; see [`DesiredState::origins`].
     origin: Origin,
-    peers: Peers,
     wishes: DesiredState,
     keeper: Keeper,
     watchdog: Option<Watchdog>,
@@ -106,7 +103,7 @@ impl Daemon {
                         match event {
                             Event::Usurped { known } => return Err(EndError::Usurped { known }),
                             Event::Suspected(node) => {
-                                self.journal.record(EventKind::Silent, None, None, self.cluster.name_of(node));
+                                self.journal.record_node(EventKind::Silent, self.cluster.name_of(node));
                             }
                             _ => {}
                         }
@@ -125,7 +122,7 @@ impl Daemon {
                         return Err(EndError::Hurried);
                     }
                     self.standing = Standing::Leaving;
-                    self.journal.record(EventKind::NodeLeaves, None, None, "moving groups to other nodes first");
+                    self.journal.record_node(EventKind::NodeLeaves, "moving groups to other nodes first");
                 }
                 _ = tick.tick() => {}
             }
@@ -229,7 +226,7 @@ impl Daemon {
                 runner.clean(&names(&self.cluster, self.me, &group.spec().name), request);
             }
             if runner.is_stuck(now) {
-                group.unguarded(now);
+                group.abandoned(now, "its watchdog's lease expired");
             }
             let spec = Arc::clone(group.spec());
             if group.overtakes(self.wishes.place(&spec.name)) {
@@ -277,7 +274,7 @@ impl Daemon {
             }
             if runner.is_stuck(now) {
                 // Shut down an idle guard process that is hung. A hung guard with running resources was
-                // already handled by `Group::unguarded` above.
+                // already handled by `Group::abandoned` above.
                 tasks::spawn(runner.end());
             }
         }

@@ -189,6 +189,11 @@ impl Journal {
         }
     }
 
+    /// Logs an event that concerns no group.
+    pub(super) fn record_node(&self, event: EventKind, detail: impl Into<String>) {
+        self.record(event, None, None, detail);
+    }
+
     /// Logs an event. A failure to write the file is not fatal.
     pub(super) fn record(
         &self,

@@ -235,7 +235,7 @@ impl ResourceRunner {
             Ok(guard) => guard,
             Err(error) => {
                 let error = ResourceError::NoGuard(error.to_string());
-                return self.report(ResourceEvent::Failed { id, error, permanent: false });
+                return self.reporter()(ResourceEvent::Failed { id, error, permanent: false });
             }
         };
         let stop = CancellationToken::new();
@@ -249,8 +249,6 @@ impl ResourceRunner {
             (path, Record { boot: Some(Record::this_boot()), ..record })
         });
         self.has_records |= record.is_some();
-        let (group, life, events) = (self.group, self.life, self.events.clone());
-        let report = move |event| drop(events.send((group, life, event)));
         let task = ResourceTask {
             record,
             has_started: false,
@@ -265,7 +263,7 @@ impl ResourceRunner {
             permanent_failure: false,
         };
         self.tasks.retain(|task| !task.is_finished());
-        self.tasks.push(tasks::spawn(task.run(id, stop, report)).abort_handle());
+        self.tasks.push(tasks::spawn(task.run(id, stop, self.reporter())).abort_handle());
     }
 
     /// Stops a resource, even if it is still starting.
@@ -273,7 +271,7 @@ impl ResourceRunner {
         let id = self.id(resource);
         match self.stops.get(&id) {
             Some(stop) => stop.cancel(),
-            None => self.report(ResourceEvent::Stopped(id, Ok(()))),
+            None => self.reporter()(ResourceEvent::Stopped(id, Ok(()))),
         }
     }
 
@@ -284,12 +282,14 @@ impl ResourceRunner {
         self.report_killed(ended);
     }
 
-    fn report_killed(&self, ended: impl Future<Output = ()> + Send + 'static) {
-        let (group, life, events) = (self.group, self.life, self.events.clone());
+    /// Sends [`ResourceEvent::Killed`] once `ended` completes.
+    fn report_killed(&self, ended: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        let report = self.reporter();
         tasks::spawn(async move {
             ended.await;
-            drop(events.send((group, life, ResourceEvent::Killed)));
-        });
+            report(ResourceEvent::Killed);
+        })
+        .abort_handle()
     }
 
     /// Kills the group's processes and stops its resources. The future completes when this and all earlier
@@ -332,12 +332,7 @@ impl ResourceRunner {
             return Ok(guard.clone());
         }
         let guard = Guard::start(&self.guards, &self.spec.name, self.lease, Arc::clone(&self.listener))?;
-        let (group, life, events, watched) = (self.group, self.life, self.events.clone(), guard.watch());
-        let watcher = tasks::spawn(async move {
-            watched.await;
-            drop(events.send((group, life, ResourceEvent::Killed)));
-        });
-        self.tasks.push(watcher.abort_handle());
+        self.tasks.push(self.report_killed(guard.watch()));
         self.guard = Some(guard.clone());
         Ok(guard)
     }
@@ -347,9 +342,12 @@ impl ResourceRunner {
         self.guard.as_ref().is_some_and(|guard| guard.leased() < now)
     }
 
-    fn report(&self, event: ResourceEvent) {
+    /// Returns a function that sends events of the present generation.
+    fn reporter(&self) -> impl Fn(ResourceEvent) + Send + Sync + use<> {
+        let Self { group, life, .. } = *self;
+        let events = self.events.clone();
         // Ignore a failed send: the receiver is dropped during shutdown.
-        drop(self.events.send((self.group, self.life, event)));
+        move |event| drop(events.send((group, life, event)))
     }
 }
 

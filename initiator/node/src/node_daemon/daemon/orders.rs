@@ -20,12 +20,7 @@ impl Daemon {
             self.wishes = wishes;
             self.keeper.keep(&self.wishes, Some(done));
             self.publish_report(now());
-            self.journal.record(
-                EventKind::Wish,
-                None,
-                None,
-                serde_json::to_string(&order).unwrap_or_default(),
-            );
+            self.journal.record_node(EventKind::Wish, serde_json::to_string(&order).unwrap_or_default());
         }
     }
 

@@ -112,12 +112,7 @@ impl Daemon {
             return Err(ReloadError::NoPorts);
         }
         self.helper.bind(&next, self.me)?;
-        self.journal.record(
-            EventKind::Wish,
-            None,
-            None,
-            format!("reload {}", self.loaded.describe_changes(&next)),
-        );
+        self.journal.record_node(EventKind::Wish, format!("reload {}", self.loaded.describe_changes(&next)));
         for slot in &mut self.slots {
             slot.group.reload(next.group(&slot.group.spec().name));
             slot.runner.follow(slot.group.spec());

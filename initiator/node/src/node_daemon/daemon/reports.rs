@@ -21,16 +21,10 @@ impl Daemon {
             match &view {
                 Some(view) => {
                     let names: Vec<_> = view.members.keys().map(|node| self.cluster.name_of(*node)).collect();
-                    self.journal.record(
-                        EventKind::View,
-                        None,
-                        None,
-                        format!("{} ({})", view.epoch, names.join(", ")),
-                    );
+                    self.journal
+                        .record_node(EventKind::View, format!("{} ({})", view.epoch, names.join(", ")));
                 }
-                None => {
-                    self.journal.record(EventKind::NoView, None, None, "too few nodes can reach each other")
-                }
+                None => self.journal.record_node(EventKind::NoView, "too few nodes can reach each other"),
             }
             self.view = view;
         }
@@ -54,7 +48,7 @@ impl Daemon {
                 } else {
                     "sends messages that this version cannot read"
                 };
-                self.journal.record(EventKind::Differs, None, None, format!("{name} {what}"));
+                self.journal.record_node(EventKind::Differs, format!("{name} {what}"));
             }
             if report.as_ref().is_some_and(|report| self.wishes.merge(&report.wishes)) {
                 // Restore the entry for this node's initiator port. The merge may have overwritten it with an
@@ -64,8 +58,9 @@ impl Daemon {
             }
             self.reports.insert(node, (state, report));
         }
-        self.peers.set_former(self.wishes.former_origins());
-        self.peers.learn(self.wishes.origins().map(|(node, origin)| (node, Some(origin))).collect());
+        let peers = &self.factory.context.peers;
+        peers.set_former(self.wishes.former_origins());
+        peers.learn(self.wishes.origins().map(|(node, origin)| (node, Some(origin))).collect());
     }
 
     /// Collects the cluster state on which placement decisions are based.
@@ -128,7 +123,7 @@ impl Daemon {
         Report {
             standing: self.standing,
             config: self.checksum,
-            cgroups: self.cgroups,
+            cgroups: self.factory.guards.have_cgroups(),
             groups: shares.collect(),
             coordinators: self.checks.coordinators(),
             wishes: self.wishes.clone(),

@@ -144,14 +144,12 @@ pub async fn serve(
         silent: BTreeMap::new(),
         absent: Absent::default(),
         standing: Standing::Ready,
-        cgroups: factory.guards.have_cgroups(),
         checks: Checks::start(&cluster, node, coordinators.checking),
         announcer: Announcer::default(),
         helper,
         checksum: cluster.checksum(),
         report: Report::default(),
         origin,
-        peers: factory.context.peers.clone(),
         factory,
         wishes,
         keeper,
@@ -175,12 +173,7 @@ pub async fn serve(
     let metrics = Metrics { status: control.status.clone(), journal: Arc::clone(&control.journal) };
     let _exporting: JoinSet<()> = exporter.map(|listener| metrics.serve(listener)).into_iter().collect();
     let serving = tasks::spawn(control.serve(listener));
-    daemon.journal.record(
-        EventKind::NodeStarted,
-        None,
-        None,
-        format!("{kept}, process {}", std::process::id()),
-    );
+    daemon.journal.record_node(EventKind::NodeStarted, format!("{kept}, process {}", std::process::id()));
     let mut inbox = Inbox { ends, events, runners, storage, orders, loaded };
     let result = daemon.event_loop(&mut inbox).await;
     loading.abort();

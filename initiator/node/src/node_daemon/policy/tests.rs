@@ -406,7 +406,7 @@ fn hung_watchdog_process_is_killed_before_resources_restart() {
     group.claimed(now, 1, true);
     group.started(now, 0);
     actions(&mut group);
-    group.unguarded(now);
+    group.abandoned(now, "it hangs");
     assert_eq!(actions(&mut group), [Action::Kill { again: true }]);
     group.failed(now, 1, &Exit::Code(1).into(), false);
     group.confirmed(now + cluster.self_fence / 2);

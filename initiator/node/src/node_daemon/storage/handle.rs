@@ -109,7 +109,6 @@ impl Storage {
             .zip(&spec.luns)
             .map(|(slot, lun)| Unit::new(slot, lun.clone(), &context.cluster.portals))
             .collect();
-        let redirects = spec.path_lost == PathLost::Redirect;
         let task = Task {
             context,
             group,
@@ -119,7 +118,7 @@ impl Storage {
             unit_events,
             shown: None,
             holds: false,
-            redirects,
+            redirects: spec.path_lost == PathLost::Redirect,
             shared: spec.is_shared(),
             proxy_claim_count: 0,
             dying: false,

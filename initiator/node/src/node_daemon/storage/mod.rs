@@ -232,7 +232,8 @@ impl Task {
                 },
                 () = &mut free => {
                     free = Box::pin(pending());
-                    self.release().await;
+                    let trouble = self.leave().await;
+                    self.report(StorageEvent::Released(trouble));
                 }
                 Some(asked) = proxy_requests.recv() => self.help(asked).await,
                 Some((unit, event)) = inbox.recv() => self.handle_event(unit, event).await,

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::served::Served;
 use super::witnessed::{Witnessed, WriteHistory};
-use super::{StorageEvent, Task, Unit, UnitEvent};
+use super::{Task, Unit, UnitEvent};
 use crate::block::{BlockDevice, Cause, Io};
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::{ClaimError, Claimed};
@@ -103,11 +103,6 @@ impl Task {
             environment.extend(names(&unit.spec.variable(), number, &path));
         }
         Ok(environment)
-    }
-
-    pub(super) async fn release(&mut self) {
-        let trouble = self.leave().await;
-        self.report(StorageEvent::Released(trouble));
     }
 
     /// Fails all requests if the group's programs are being killed while a LUN is unreachable. A process that

@@ -84,13 +84,8 @@ impl Group {
         self.advance(now);
     }
 
-    /// Handles a guard process that did not exit when its lease expired. Its programs may still be running,
-    /// so no resource starts until they are killed.
-    pub(crate) fn unguarded(&mut self, now: Moment) {
-        self.abandoned(now, "its watchdog's lease expired");
-    }
-
-    /// Kills the group because its guard process is dead or hung, and may have left resources running.
+    /// Kills the group because its guard process is dead or hung, and may have left resources running. No
+    /// resource starts until they are killed.
     pub(in crate::node_daemon) fn abandoned(&mut self, now: Moment, why: &str) {
         if self.stage == Stage::Up {
             self.count_kill(now);
