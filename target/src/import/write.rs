@@ -14,7 +14,7 @@ use super::login::Offer;
 use super::setup::{Account, Chap, Found, ImageKey, Initiator, Setup, Target, look_at};
 use crate::limits::CONFIG_LEN_MAX;
 use crate::settings::config;
-use crate::settings::lun::{Kind, LunSettings};
+use crate::settings::lun::LunSettings;
 use crate::settings::paths::{absolute, folder_of};
 
 /// Why the output is not written.
@@ -150,11 +150,7 @@ impl Writer<'_> {
             return table;
         }
         table["path"] = value(&*lun.path.to_string_lossy());
-        table.extend(lun.options().map(|(option, text)| match (option.kind, text.parse::<i64>()) {
-            (Kind::Flag, _) => (option.key, value(true)),
-            (Kind::Number, Ok(number)) => (option.key, value(number)),
-            _ => (option.key, value(text)),
-        }));
+        table.extend(config::write::options(lun));
         table
     }
 

@@ -26,6 +26,7 @@ use crate::settings::spec::{Authentication, Credential, LunAddress};
 use crate::topology::access::{Entry, Grant, Others, ReadOnly, Selector};
 use crate::topology::config::LunMap;
 use crate::topology::sources::Sources;
+use crate::volume::open::server_config::login_policy;
 
 impl Manager {
     /// Puts the settings of `spec` in force, apart from its LUNs and portal groups.
@@ -36,7 +37,8 @@ impl Manager {
         sessions: SessionPolicy,
     ) -> Result<Excluded, ApiError> {
         let TargetSpec { alias, access, login, redirect, .. } = spec;
-        let policy = self.configuration.login_policy(&access, &login)?;
+        let policy = login_policy(&access, &login, &self.configuration.active().settings)
+            .map_err(ApiError::malformed)?;
         if self.history.extends_view(name, &access) {
             self.history.record_export(name, &access, self.inventory.luns_of(name)).await?;
         }
@@ -414,13 +416,12 @@ fn grant(entry: &Initiator, numbers: &[u16]) -> Result<Grant, ApiError> {
 }
 
 fn credential(account: &Account, allow_short: bool) -> Result<Credential, ApiError> {
-    Credential::check_name(&account.user).map_err(ApiError::malformed)?;
     let secret = match (&account.secret, &account.secret_file) {
         (Some(text), None) => secret::text(text, allow_short).map_err(ApiError::malformed)?,
         (None, Some(path)) => secret_file(path, allow_short)?,
         _ => return Err(ApiError::malformed("specify exactly one of `secret` and `secret_file`")),
     };
-    Ok(Credential { name: account.user.clone(), secret })
+    Credential::new(&account.user, secret).map_err(ApiError::malformed)
 }
 
 fn changed_accounts(

@@ -85,7 +85,7 @@ pub(crate) enum BeginChangeError {
 
 impl From<BeginChangeError> for ApiError {
     fn from(error: BeginChangeError) -> Self {
-        Self::conflict(error.to_string())
+        Self::conflict(error)
     }
 }
 

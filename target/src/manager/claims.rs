@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use lunkeep_common::claim_format::{ClaimKey, ClaimRecord, KeyFlags, KeyKind, Layout};
+use lunkeep_common::claim_format::{ClaimKey, ClaimRecord, KeyFlags, KeyKind};
 
 use super::inventory::Inventory;
 use super::model;
@@ -20,6 +20,7 @@ use crate::server::{ServerHandle, TargetStatus};
 use crate::store::Naa;
 use crate::store::claims::ImageId;
 use crate::volume::lun::PreparedLun;
+use crate::volume::open::recovery::claim_block;
 
 /// How long a control request waits for the claim records to be read from disk.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -103,10 +104,6 @@ pub(crate) fn bind_content(lun: &PreparedLun) {
 
 /// Reads the claim record at the end of a LUN; `None` if it is absent or unreadable.
 fn read(lun: &PreparedLun) -> Option<ClaimRecord> {
-    let geometry = lun.disk.geometry();
-    let block_len = u64::from(geometry.logical_block);
-    let layout = Layout::new(geometry.size / block_len, geometry.logical_block).ok()?;
-    let mut block = vec![0; usize::try_from(block_len).ok()?];
-    lun.disk.read_at(&mut block, layout.record() * block_len).ok()?;
+    let (_, block) = claim_block(&*lun.disk).ok()??;
     ClaimRecord::decode(&block).ok()?
 }

@@ -8,20 +8,16 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use lunkeep_common::name::IscsiName;
 
-use super::refusal::ApiError;
 use super::sync::lock;
-use crate::settings::access::AccessRules;
-use crate::settings::login::LoginKeys;
+use crate::settings::error::SettingError;
 use crate::settings::lun::{Effect, LunOption, LunSettings};
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
-use crate::topology::target::LoginPolicy;
 use crate::volume::lun::PreparedLun;
-use crate::volume::open::server_config::login_policy;
 
 /// Rereads the flags and the configuration file.
-pub(crate) type Reader = Box<dyn Fn() -> Result<ServeSpec, String> + Send + Sync>;
+pub(crate) type Reader = Box<dyn Fn() -> Result<ServeSpec, SettingError> + Send + Sync>;
 
 /// The active configuration.
 pub(crate) struct Configuration {
@@ -75,14 +71,6 @@ impl Configuration {
     /// Whether a group of gateways shares the targets.
     pub(super) fn is_shared(&self) -> bool {
         self.active().ceph.group.is_some()
-    }
-
-    pub(super) fn login_policy(
-        &self,
-        access: &AccessRules,
-        keys: &LoginKeys,
-    ) -> Result<LoginPolicy, ApiError> {
-        login_policy(access, keys, &self.active().settings).map_err(ApiError::malformed)
     }
 
     /// Fills in the name of an unnamed target.

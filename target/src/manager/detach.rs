@@ -42,9 +42,9 @@ impl Manager {
         }
         let (named, change) = self.begin(&request.lun)?;
         named.refuse_rbd("use `rbd flatten`")?;
-        let (image, _) = online::writable(&named.lun).map_err(ApiError::conflict)?;
+        let (image, _) = online::writable(&named.lun)?;
         settle(&image.spec.path)?;
-        let volume = Volume::load(&named.lun, &self.parents).map_err(ApiError::conflict)?;
+        let volume = Volume::load(&named.lun, &self.parents)?;
         detach::check(&named.lun, &volume).map_err(|error| {
             ApiError::conflict(format!("LUN {}: {error}; nothing was changed", named.name()))
         })?;

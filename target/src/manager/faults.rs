@@ -147,9 +147,9 @@ impl From<FaultError> for ApiError {
     fn from(error: FaultError) -> Self {
         match error {
             FaultError::Absent(error) => error.into(),
-            FaultError::TooMany(_) => Self::conflict(error.to_string()),
+            FaultError::TooMany(_) => Self::conflict(error),
             FaultError::SessionsRemain(_) | FaultError::Persist(_) | FaultError::NoThread => {
-                Self::failed(error.to_string())
+                Self::failed(error)
             }
         }
     }

@@ -29,7 +29,6 @@ use crate::server::SessionPolicy;
 use crate::settings::group::{Stored, VERSION_LINE, explicit};
 use crate::settings::model::RULE_KEYS;
 use crate::tasks;
-use crate::volume::lun::gateway_of;
 
 /// Number of one-second retries after failing to apply a configuration version. Later retries are further
 /// apart.
@@ -185,7 +184,7 @@ impl Manager {
     /// ended.
     fn refuse_abandoned_writes(&self) -> Result<(), ApiError> {
         let served = self.inventory.luns().into_iter().map(|(_, lun)| lun);
-        let served = served.filter(|lun| gateway_of(lun).is_some_and(GatewayLun::has_abandoned_writes));
+        let served = served.filter(|lun| lun.gateway().is_some_and(GatewayLun::has_abandoned_writes));
         let Some(lun) = served.chain(self.leaving.wait(Instant::now())).next() else { return Ok(()) };
         Err(ApiError::failed(format!("earlier I/O to {} has not completed", lun.path.display())))
     }

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use lunkeep_common::name::{IscsiName, Tsih};
 
 use super::changes::Scope;
-use crate::settings::access::AccessLists as _;
-use crate::settings::paths::{is_rbd, is_remote};
+
+use crate::settings::paths::is_remote;
 use crate::store::Naa;
 use crate::store::claims::ImageId;
 
@@ -22,11 +22,10 @@ use super::requests::{iscsi_name, parsed};
 use super::sync::lock;
 use crate::image::Disk as _;
 use crate::lun::health::{Block, Health};
-use crate::server::config::{IoLimits, PortalGroups, Redirect};
+use crate::server::config::IoLimits;
 use crate::server::{ServerHandle, SessionSelector};
 use crate::settings::access::AccessRules;
 use crate::settings::io::LunIo;
-use crate::settings::login::LoginKeys;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::spec::LunAddress;
@@ -38,36 +37,9 @@ use crate::volume::open::server_config::authentication;
 #[derive(Debug)]
 pub(crate) struct Inventory {
     pub(super) server: ServerHandle,
-    targets: Mutex<BTreeMap<IscsiName, ServedTarget>>,
+    targets: Mutex<BTreeMap<IscsiName, PreparedTarget>>,
     discovery: Mutex<AccessRules>,
     failed: Mutex<FailedLuns>,
-}
-
-/// A target with the settings that are in force.
-#[derive(Clone, Debug)]
-pub(crate) struct ServedTarget {
-    pub(crate) name: IscsiName,
-    pub(crate) alias: Option<String>,
-    /// The LUNs by number. Targets that export the same logical unit share one `Arc`.
-    pub(crate) luns: BTreeMap<u16, Arc<PreparedLun>>,
-    pub(crate) access: AccessRules,
-    pub(crate) login: LoginKeys,
-    pub(crate) portal_groups: PortalGroups,
-    pub(crate) redirect: Option<Redirect>,
-}
-
-impl ServedTarget {
-    /// Creates a target that has no LUNs yet.
-    pub(super) fn new(name: IscsiName, spec: TargetSpec) -> Self {
-        let TargetSpec { alias, access, login, portal_groups, redirect, .. } = spec;
-        Self { name, alias, luns: BTreeMap::new(), access, login, portal_groups, redirect }
-    }
-
-    /// The target's settings, without its LUNs.
-    pub(super) fn spec(&self) -> TargetSpec {
-        let Self { name, alias, access, login, portal_groups, redirect, .. } = self.clone();
-        TargetSpec { name: Some(name), alias, luns: BTreeMap::new(), access, login, portal_groups, redirect }
-    }
 }
 
 /// An existing LUN, resolved from its name in a request.
@@ -133,7 +105,7 @@ impl DiskId {
         let file = image.file.as_ref().filter(|_| image.spec.path == lun.path).and_then(|file| file.id());
         Self {
             // Use an RBD image's current name, since it may have been renamed.
-            path: if is_rbd(&lun.path) { image.spec.path.clone() } else { lun.path.clone() },
+            path: if lun.is_rbd() { image.spec.path.clone() } else { lun.path.clone() },
             naa: Some(lun.naa),
             file,
             medium: lun.disk.medium_id(),
@@ -164,20 +136,12 @@ impl DiskId {
 
 impl Inventory {
     pub(super) fn new(server: ServerHandle, targets: Vec<PreparedTarget>, spec: &ServeSpec) -> Self {
-        let targets = targets.into_iter().map(|target| {
-            let PreparedTarget { name, alias, luns, authentication, access, portal_groups, redirect } =
-                target;
-            let (access, login) = match spec.target(&name) {
-                Some(own) => (own.access.clone(), own.login.clone()),
-                None => (AccessRules::of_list(authentication, access), LoginKeys::default()),
-            };
-            (name.clone(), ServedTarget { name, alias, luns, access, login, portal_groups, redirect })
-        });
+        let targets = targets.into_iter().map(|target| (target.name.clone(), target));
         let discovery = Mutex::new(spec.discovery_access());
         Self { server, targets: Mutex::new(targets.collect()), discovery, failed: Mutex::default() }
     }
 
-    pub(crate) fn targets(&self) -> MutexGuard<'_, BTreeMap<IscsiName, ServedTarget>> {
+    pub(crate) fn targets(&self) -> MutexGuard<'_, BTreeMap<IscsiName, PreparedTarget>> {
         lock(&self.targets)
     }
 
@@ -189,7 +153,11 @@ impl Inventory {
         self.targets().contains_key(name)
     }
 
-    fn with_target<T>(&self, name: &IscsiName, read: impl FnOnce(&ServedTarget) -> T) -> Result<T, ApiError> {
+    fn with_target<T>(
+        &self,
+        name: &IscsiName,
+        read: impl FnOnce(&PreparedTarget) -> T,
+    ) -> Result<T, ApiError> {
         self.targets()
             .get(name)
             .map(read)
@@ -220,6 +188,10 @@ impl Inventory {
         let failed =
             self.failed_luns().into_iter().filter(move |(at, lun)| at.target == *target && !lun.read_only);
         failed.map(|(at, lun)| not_served(&lun, &at))
+    }
+
+    pub(super) fn refuse_unopened(&self, target: &IscsiName) -> Result<(), ApiError> {
+        self.unopened(target).next().map_or(Ok(()), Err)
     }
 
     /// Looks up a target by name; without a name, the only target.
@@ -365,13 +337,13 @@ impl Inventory {
 
     /// A target's current settings, without its LUNs.
     pub(super) fn target_spec(&self, name: &IscsiName) -> Result<TargetSpec, ApiError> {
-        self.with_target(name, ServedTarget::spec)
+        self.with_target(name, PreparedTarget::spec)
     }
 
     /// Sets the discovery rules and the targets of `spec` to those in force, without any LUNs.
     pub(super) fn copy_settings(&self, spec: &mut ServeSpec) {
         spec.set_access(None, self.discovery().clone());
-        spec.targets = self.targets().values().map(ServedTarget::spec).collect();
+        spec.targets = self.targets().values().map(PreparedTarget::spec).collect();
     }
 
     /// The login restrictions of a served target.

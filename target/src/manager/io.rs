@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use lunkeep_common::name::IscsiName;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use super::model::LunIoStatus;
 use super::refusal::ApiError;
 use super::save::Saving;
 use super::state::Manager;
@@ -30,30 +31,6 @@ pub(crate) struct LunLimits {
     /// Bytes per second. Send 0 to remove the limit, or omit the field to keep it. In a response, null means
     /// no limit.
     pub(crate) bandwidth: Option<u64>,
-}
-
-/// How a LUN performs I/O.
-#[derive(Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "LunIo"))]
-pub(crate) struct LunIoStatus {
-    /// `io_uring` or `threads`.
-    pub(crate) engine: String,
-    /// `writeback` or `none`.
-    pub(crate) cache: String,
-    /// Limit in requests per second; null: none.
-    pub(crate) iops: Option<u64>,
-    /// Limit in bytes per second; null: none.
-    pub(crate) bandwidth: Option<u64>,
-}
-
-/// Memory for data in flight.
-#[derive(Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct Memory {
-    /// The memory budget in bytes.
-    pub(crate) budget: u64,
-    /// Bytes in use.
-    pub(crate) used: u64,
 }
 
 impl LunIoStatus {
@@ -95,10 +72,12 @@ impl Manager {
     }
 
     /// Rejects new I/O settings that cannot be applied: `cache=none` on a LUN that is served through QEMU.
-    pub(super) fn check_io(&self, IoChange { lun, old, new }: &IoChange) -> Result<(), String> {
+    pub(super) fn check_io(&self, IoChange { lun, old, new }: &IoChange) -> Result<(), ApiError> {
         let uses_nbd = self.inventory.at(lun).is_ok_and(|named| named.lun.format.builtin().is_none());
         if uses_nbd && old.is_some() && new.cache == Cache::None {
-            return Err(format!("LUN {lun} is served through QEMU, and cannot use cache=none"));
+            return Err(ApiError::conflict(format!(
+                "LUN {lun} is served through QEMU, and cannot use cache=none"
+            )));
         }
         Ok(())
     }
@@ -118,7 +97,7 @@ impl Manager {
         if old.is_none_or(|old| old.cache != new.cache) {
             let cache = new.cache;
             let switched = tasks::spawn_blocking(move || named.lun.set_cache(cache)).await?;
-            switched.map_err(|error| ApiError::conflict(error.to_string()))?;
+            switched.map_err(ApiError::conflict)?;
         }
         Ok(())
     }

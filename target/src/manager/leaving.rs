@@ -16,7 +16,7 @@ use crate::server::Remaining;
 use crate::settings::paths::real_name;
 use crate::tasks;
 use crate::volume::error::CloseError;
-use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::lun::PreparedLun;
 
 /// How long a removal waits for the image to close. The disk may have much to flush, or may hang.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -90,7 +90,7 @@ impl Leaving {
             }
             // Closing the disk leaves the LUN's own handle to the image file open, so close the LUN too.
             let file = lun.close();
-            while gateway_of(&lun).is_some_and(GatewayLun::has_abandoned_writes) {
+            while lun.gateway().is_some_and(GatewayLun::has_abandoned_writes) {
                 std::thread::sleep(SHUTDOWN_INTERVAL);
             }
             // Unlock the state directory explicitly instead of on drop, because an administrative operation
@@ -143,18 +143,17 @@ mod tests {
 
     use super::*;
     use crate::backend::file::ParentFolders;
-    use crate::settings::disk_flag::DiskFlag;
+    use crate::settings::lun::LunSettings;
     use crate::store::StateLocation;
     use crate::volume::open::PendingLun;
 
     #[test]
     fn image_of_removed_lun_closes_after_pending_io_completes() {
         let folder = tempfile::tempdir().unwrap();
-        let DiskFlag(spec) = format!("{}/a.raw,size=1M", folder.path().display()).parse().unwrap();
+        let spec: LunSettings = format!("{}/a.raw,size=1M", folder.path().display()).parse().unwrap();
         let parents = ParentFolders::new(&[]).unwrap();
         let open =
-            PendingLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[])
-                .unwrap();
+            PendingLun::open_image(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]).unwrap();
         let lun = open.lun().clone();
         let (begun, has_begun) = mpsc::channel();
         let (may_end, ends) = mpsc::channel::<()>();
@@ -178,8 +177,7 @@ mod tests {
         assert!(lun.image().file.is_none());
         leaving.refuse(&spec.path).unwrap();
         // The image can be reopened even though a reference to the old LUN still exists.
-        PendingLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[])
-            .unwrap();
+        PendingLun::open_image(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]).unwrap();
         operation.join().unwrap().unwrap();
     }
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 
 use super::changes::Job;
@@ -18,6 +17,7 @@ use crate::lun::health::State;
 use crate::store::snapshots::{Catalog, file_of, name_of};
 use crate::tasks;
 use crate::volume::change::names::{check_unmodified, stale_name};
+use crate::volume::host::disk_usage;
 use crate::volume::lun::PreparedLun;
 
 /// How long a listing waits for a file system.
@@ -111,19 +111,12 @@ pub(crate) struct ListedTarget {
     pub(crate) disk_usage: u64,
 }
 
-/// The space allocated to a file. Timestamps are not requested, since that would make NFS write back its
-/// cache.
-fn disk_usage(path: &Path) -> Option<u64> {
-    let found = statx(CWD, path, AtFlags::empty(), StatxFlags::BLOCKS).ok()?;
-    Some(found.stx_blocks.saturating_mul(512))
-}
-
 /// Returns the disk usage of `image` and the total disk usage of its snapshots. The snapshots are the files
 /// in the snapshot catalog plus those in `parents`.
 fn usage(image: &Path, parents: Vec<PathBuf>) -> (Option<u64>, Option<u64>) {
     let listed = Catalog::load(image).ok().flatten().unwrap_or_default().snapshots;
     let files: BTreeSet<_> = listed.iter().map(|entry| file_of(image, &entry.name)).chain(parents).collect();
-    (disk_usage(image), Some(files.iter().filter_map(|file| disk_usage(file)).sum()))
+    (disk_usage(image).ok(), Some(files.iter().flat_map(|file| disk_usage(file)).sum()))
 }
 
 impl Manager {

@@ -27,7 +27,7 @@ use crate::settings::spec::LunAddress;
 use crate::store::medium::MediumState;
 use crate::topology::target::LunConfig;
 use crate::volume::change::online;
-use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::lun::{PreparedLun, Storage};
 use crate::volume::open::PendingLun;
 use crate::volume::open::duplicates::refuse_duplicate_identity;
 use crate::volume::open::rbd::hand_over;
@@ -95,17 +95,16 @@ impl Manager {
     pub(crate) async fn grow_lun(&self, request: model::GrowLun) -> Result<model::LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         let size = request.size;
-        let access = gateway_of(&named.lun).map(|lun| lun.status().access);
-        if access == Some(AccessState::Active) {
+        if named.lun.gateway().is_some_and(|gateway| gateway.status().access == AccessState::Active) {
             self.server.grow(&named.target, named.number, size).await?;
             return Ok(named.changed());
         }
-        let format = named.lun.image().builtin().map_err(ApiError::conflict)?.format;
+        let format = named.lun.image().builtin()?.format;
         may_grow(&named.lun, size)?;
         let resizable = self.server.check_resize(&named.target, named.number, size);
         resizable.map_err(|reason| ApiError::conflict(format!("{}: {reason}", named.name())))?;
-        if access.is_some() {
-            return rbd::grow_elsewhere(&named, size).await;
+        if let Storage::Rbd(gateway) = &named.lun.storage {
+            return rbd::grow_elsewhere(&named, gateway, size).await;
         }
         let geometry = named.lun.disk.geometry();
         // Skip resizing a raw image to its current size, which would cut off a partial last block that is in
@@ -206,7 +205,7 @@ impl Manager {
             let (address, config) =
                 (LunAddress { target: target.clone(), number }, self.configuration.current());
             let source = source_of(&self.inventory, &self.configuration, &config, (&address, &lun));
-            let apply = async { Ok(self.server.add_lun(target, self.setup_of(&lun, number)).await?) };
+            let apply = async { Ok(self.server.add_lun(target, self.lun_config(&lun, number)).await?) };
             let unsaved = Saving::new(Some(true));
             let saving = request.map_or(&unsaved, |(_, saving)| saving);
             let edit = |spec: &mut ServeSpec| {
@@ -262,12 +261,12 @@ impl Manager {
     /// Builds the `LunConfig` for `lun`. In `tgtd` mode, initiators identify a LUN by target ID and LUN
     /// number, not by its stored identity. The reservation store is then wrapped to report a replaced image
     /// file as a different disk.
-    fn setup_of(&self, lun: &PreparedLun, number: u16) -> LunConfig {
-        let setup = lun.setup(number);
+    fn lun_config(&self, lun: &PreparedLun, number: u16) -> LunConfig {
+        let config = lun.config(number);
         if self.fallback_state.is_none() {
-            return setup;
+            return config;
         }
-        let UnitConfig { device, disk, reservations, parameters } = &*setup.unit;
+        let UnitConfig { device, disk, reservations, parameters } = &*config.unit;
         let store = Arc::new(MediumState {
             store: reservations.store.clone(),
             file: DiskId::of(lun).file.unwrap_or_default(),
@@ -279,7 +278,7 @@ impl Manager {
             reservations,
             parameters: parameters.clone(),
         };
-        LunConfig { unit: Arc::new(unit), ..setup }
+        LunConfig { unit: Arc::new(unit), ..config }
     }
 
     /// Checks that `opened` shares no identifier with a LUN that is now served.

@@ -80,9 +80,7 @@ impl Manager {
         self.maintenance.change(&named, MediumChange::Loaded, "medium changed", work).await?;
         // The first comparison after the load ends the tracking.
         let disk = named.lun.disk.clone();
-        tasks::spawn_blocking(move || disk.ejected.check())
-            .await?
-            .map_err(|error| ApiError::conflict(error.to_string()))?;
+        tasks::spawn_blocking(move || disk.ejected.check()).await?.map_err(ApiError::conflict)?;
         Ok(named.changed())
     }
 }

@@ -7,8 +7,10 @@ mod additions;
 mod faults;
 mod requests;
 mod responses;
+mod status;
 
 pub(crate) use additions::{AddLun, AddTarget, NewLun, Options, Reload, UpdateLun};
 pub(crate) use faults::{AddFault, Fault, Faults, Heal, PowerCycle, PowerCycled};
 pub(crate) use requests::*;
 pub(crate) use responses::*;
+pub(crate) use status::*;

@@ -150,7 +150,7 @@ impl Manager {
         volumes: &Volumes,
     ) {
         let Some(generation) = watched.health.generation() else { return };
-        if let Some(gateway) = crate::volume::lun::gateway_of(lun) {
+        if let Some(gateway) = lun.gateway() {
             watched.path.clone_from(&lun.path);
             watched.health.set_label(format!("{address} ({})", watched.path.display()));
             gateway

@@ -3,6 +3,9 @@
 //!
 //! Linux and QEMU retry a command after a unit attention or a new login without comparing the LUN's identity,
 //! so writes for the old disk would land on the new one.
+//!
+//! The rule is [`Predecessor::allows`]. Predecessors come from two stores: this server's sessions, and the
+//! [`History`] that gateways keep in Ceph.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -27,10 +30,72 @@ use crate::store::claims::ImageId;
 use crate::store::{LunFolder, Naa};
 use crate::tasks;
 
+use crate::gateway::history::Binding;
 use crate::volume::open::{nbd, rbd};
 
 fn file_at(path: &Path) -> Option<ImageId> {
     path.metadata().ok().map(|found| ImageId::of(&found))
+}
+
+/// A disk that an initiator may associate with the number under which it would see a LUN.
+enum Predecessor {
+    /// A logged-in initiator has seen `disk`, and now has `present` under that number.
+    Session {
+        initiator: IscsiName,
+        number: u16,
+        disk: DiskId,
+        present: Option<DiskId>,
+    },
+    Gateways(Binding),
+}
+
+/// Each predecessor with its LUN's number in the target.
+type Predecessors = Vec<(u16, Predecessor)>;
+
+impl Predecessor {
+    /// Whether the number may lead to `new`.
+    fn allows(&self, new: &DiskId) -> bool {
+        match self {
+            // A disk that the session already has is no reason to refuse a change, least of all a revocation.
+            Self::Session { disk, present, .. } => present.iter().chain([disk]).any(|old| old.is(new)),
+            Self::Gateways(old) => old.is(new.naa, new.block),
+        }
+    }
+
+    fn conflict(&self, target: &IscsiName, new: &DiskId) -> String {
+        let (initiator, number, old) = match self {
+            Self::Session { initiator, number, disk, .. } => (initiator, number, disk),
+            Self::Gateways(old) => return old.conflict(target, &new.path),
+        };
+        let other = if old.name() == new.name() { "another disk or block size at " } else { "" };
+        let undoes_insert = old.medium != 0 && new.medium == 0 && old.naa == new.naa;
+        format!(
+            "{initiator} is logged in to {target} and knows LUN {number} as {}; its writes would go to {other}{}{}",
+            old.name(),
+            new.name(),
+            if undoes_insert { " (insert that first, if the LUN is still served)" } else { "" }
+        )
+    }
+}
+
+fn of_gateways(earlier: BTreeMap<u16, Vec<Binding>>) -> Predecessors {
+    let all = earlier.into_iter().flat_map(|(lun, all)| all.into_iter().map(move |old| (lun, old)));
+    all.map(|(lun, old)| (lun, Predecessor::Gateways(old))).collect()
+}
+
+/// Fails if one of `luns` would replace another disk. Appends `advice` to the message.
+fn refuse_reuse(
+    target: &IscsiName,
+    earlier: Predecessors,
+    luns: &Disks,
+    advice: &str,
+) -> Result<(), ApiError> {
+    for (lun, old) in earlier {
+        if let Some(new) = luns.get(&lun).filter(|new| !old.allows(new)) {
+            return Err(ApiError::conflict(format!("{}. {advice}", old.conflict(target, new))));
+        }
+    }
+    Ok(())
 }
 
 /// Decides whether a LUN number may lead to a disk, from this server's sessions and the gateways' history.
@@ -72,45 +137,48 @@ impl Numbers {
         drop(self.seen());
     }
 
-    /// Fails if serving `luns` in `target` would change the disk behind a LUN number that a logged-in
-    /// initiator has already seen. Uses the LUN masks in `access` if given, and otherwise each session's
-    /// current mask.
-    fn check_sessions(
+    /// What the logged-in initiators have seen. Uses the LUN masks in `access` if given, and otherwise each
+    /// session's current mask.
+    fn in_sessions(&self, target: &IscsiName, access: Option<&AccessRules>) -> Predecessors {
+        let seen = self.seen();
+        let served = self.inventory.disks_of(target);
+        let mut earlier = Vec::new();
+        for (initiator, peer, own) in self.inventory.server.grants(target) {
+            let grant = access.map_or(Some(&own), |access| Some(access.admit(&initiator, peer)?.0));
+            let Some((grant, before)) = grant.zip(seen.get(&(target.clone(), initiator.clone()))) else {
+                continue;
+            };
+            let mut present = own.view(&served);
+            for (number, disk) in before.clone() {
+                let lun = grant.luns.as_ref().map_or(Some(number), |mask| mask.get(&number).copied());
+                let present = present.remove(&number);
+                earlier.extend(lun.map(|lun| {
+                    (lun, Predecessor::Session { initiator: initiator.clone(), number, disk, present })
+                }));
+            }
+        }
+        earlier
+    }
+
+    /// Fails if initiators may know one of the numbers in `luns` as another disk, through any gateway.
+    pub(super) async fn check_history(
         &self,
         target: &IscsiName,
-        access: Option<&AccessRules>,
+        access: &AccessRules,
         luns: &Disks,
         advice: &str,
     ) -> Result<(), ApiError> {
-        // Skip this local check in a gateway group. Gateways use only their shared history of LUN numbers, so
-        // that they all reach the same result.
-        if self.configuration.is_shared() {
-            return Ok(());
-        }
-        let (seen, served) = (self.seen(), self.inventory.disks_of(target));
-        for (initiator, peer, own) in self.inventory.server.grants(target) {
-            let grant = access.map_or(Some(&own), |access| Some(access.admit(&initiator, peer)?.0));
-            let (Some(grant), Some(before)) = (grant, seen.get(&(target.clone(), initiator.clone()))) else {
-                continue;
-            };
-            // A disk that the session already has is no reason to refuse a change, least of all a revocation.
-            let (present, mut shown) = (own.view(&served), grant.view(luns));
-            shown.retain(|number, new| present.get(number).is_none_or(|disk| !disk.is(new)));
-            for (number, new) in shown {
-                if let Some(old) = before.get(&number).filter(|old| !old.is(&new)) {
-                    let other = if old.name() == new.name() { "another disk or block size at " } else { "" };
-                    let undoes_insert = old.medium != 0 && new.medium == 0 && old.naa == new.naa;
-                    return Err(ApiError::conflict(format!(
-                        "{initiator} is logged in to {target} and knows LUN {number} as {}; its writes would go \
-                         to {other}{}{}. {advice}",
-                        old.name(),
-                        new.name(),
-                        if undoes_insert { " (insert that first, if the LUN is still served)" } else { "" }
-                    )));
-                }
-            }
-        }
-        Ok(())
+        let earlier = self.history.predecessors(target, access, luns, None).await?;
+        refuse_reuse(target, of_gateways(earlier), luns, advice)
+    }
+
+    /// As [`Self::check_history`], for a configured LUN that is being opened after an earlier attempt failed.
+    pub(super) async fn check_configured(&self, at: &LunAddress, new: DiskId) -> Result<(), ApiError> {
+        let access = self.inventory.access(Some(&at.target))?;
+        let luns = Disks::from([(at.number, new.clone())]);
+        let earlier = self.history.predecessors(&at.target, &access, &luns, None).await?;
+        let old = earlier.get(&at.number).into_iter().flatten().find(|old| !old.is(new.naa, new.block));
+        old.map_or(Ok(()), |old| Err(ApiError::conflict(old.refusal(&at.target, &new.path))))
     }
 
     /// Fails if initiators may still associate one of the numbers in `luns` with another disk. `access` has the
@@ -123,10 +191,13 @@ impl Numbers {
         adds_luns: bool,
         advice: &str,
     ) -> Result<(), ApiError> {
-        self.check_sessions(target, access, luns, advice)?;
+        // A group's gateways use only their shared history, so that they all reach the same result.
+        if !self.configuration.is_shared() {
+            refuse_reuse(target, self.in_sessions(target, access), luns, advice)?;
+        }
         let shows_more = adds_luns || access.is_some_and(|new| self.history.extends_view(target, new));
         match access.cloned().or_else(|| self.inventory.access(Some(target)).ok()) {
-            Some(access) if shows_more => self.history.check(target, &access, luns, advice).await,
+            Some(access) if shows_more => self.check_history(target, &access, luns, advice).await,
             _ => Ok(()),
         }
     }
@@ -186,12 +257,18 @@ impl Numbers {
         if is_rbd(&new.path) {
             new.naa = self.peek_rbd(&new.path).await?;
         }
-        // Compare RBD images by NAA designator, since the image name may now belong to a different image.
-        let is_same = |old: &DiskId| match is_rbd(&new.path) {
-            true => old.is(&new),
-            false => old.path == new.path && old.may_share_file(&new),
-        };
-        let mut retired = self.history.retired_numbers(target, &new).await?;
+        let access = self.inventory.access(Some(target))?;
+        let mut earlier =
+            of_gateways(self.history.predecessors(target, &access, &Disks::new(), Some(&new.path)).await?);
+        earlier.extend(self.in_sessions(target, None));
+        earlier.retain(|(_, old)| match old {
+            // Only the designator of an RBD image was read, since its name may belong to another image by now.
+            Predecessor::Session { disk, .. } if !is_rbd(&new.path) => {
+                disk.path != new.path || !disk.may_share_file(&new)
+            }
+            _ => !old.allows(&new),
+        });
+        let mut retired: BTreeSet<_> = earlier.into_iter().map(|(lun, _)| lun).collect();
         // Also avoid the numbers of removed LUNs that are still in a LUN mask of the file. The mask could expose
         // the new disk to the old disk's initiators.
         let config = self.configuration.current();
@@ -204,15 +281,6 @@ impl Numbers {
         };
         let masks = rules.entries.values().flat_map(|entry| &entry.grant.luns);
         retired.extend(masks.flat_map(|mask| mask.values().copied()).filter(was_other));
-        let seen = self.seen();
-        for (initiator, _, grant) in self.inventory.server.grants(target) {
-            let Some(before) = seen.get(&(target.clone(), initiator)) else { continue };
-            let others = before.iter().filter(|(_, old)| !is_same(old));
-            retired.extend(others.filter_map(|(number, _)| match &grant.luns {
-                Some(map) => map.get(number),
-                None => Some(number),
-            }));
-        }
         Ok(retired)
     }
 

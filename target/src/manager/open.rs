@@ -17,10 +17,9 @@ use crate::settings::ceph;
 use crate::settings::lun::{Effect, LunSettings};
 use crate::settings::paths::is_rbd;
 use crate::settings::portal_addresses;
-use crate::settings::spec::{LunAddress, LunSpec};
+use crate::settings::spec::LunAddress;
 use crate::tasks;
 use crate::volume::lun::PreparedLun;
-use crate::volume::lun::gateway_of;
 use crate::volume::open::PendingLun;
 use crate::volume::open::rbd::{self, Export, Logins};
 
@@ -49,7 +48,7 @@ impl Manager {
         // Fail if a clone was requested but the destination RBD image already existed. The `ctl lun clone`
         // client cannot check this itself.
         if let Some(image) =
-            image.as_ref().filter(|it| is_rbd(&it.path) && it.from.is_some() && !opened.lun().created)
+            image.as_ref().filter(|it| opened.lun().is_rbd() && it.from.is_some() && !opened.lun().created)
         {
             opened.give_up();
             return Err(ApiError::conflict(format!(
@@ -67,7 +66,7 @@ impl Manager {
     /// `from` or gains it, since it needs that option to open its parent.
     fn as_saved(&self, lun: &PreparedLun, image: &LunSettings) -> LunSettings {
         let image = image.with_options(&LunSettings::default(), |option| option.effect == Effect::Create);
-        if is_rbd(&image.path) || lun.disk.chain_depth() <= 1 {
+        if lun.is_rbd() || lun.disk.chain_depth() <= 1 {
             return LunSettings { from: None, from_format: None, ..image };
         }
         LunSettings { from: image.from.or_else(|| self.parents.golden_of(lun.image().file.clone())), ..image }
@@ -81,7 +80,7 @@ impl Manager {
         others: &BTreeMap<u16, PendingLun>,
     ) -> Result<PendingLun, ApiError> {
         let named = self.inventory.named(same_as)?;
-        if gateway_of(&named.lun).is_some() {
+        if named.lun.is_rbd() {
             return Err(ApiError::conflict(ceph::no_same_as(named.name())));
         }
         let taken = self.inventory.luns_of(target).values().any(|lun| Arc::ptr_eq(lun, &named.lun));
@@ -122,12 +121,9 @@ impl Manager {
                 target: Some(target.clone()),
                 number,
                 logins: logins.clone(),
-                golden: spec.from.clone(),
-                identity: spec.identity.clone(),
-                physical_block: spec.physical_block,
                 predecessors: Vec::new(),
             };
-            return self.open_rbd(spec.image(), export, place, &served).await;
+            return self.open_rbd(spec, export, place, &served).await;
         }
         let (state, parents) = (self.state.clone(), self.parents.clone());
         let (leaving, fallback) = (self.leaving.clone(), self.fallback_state.clone());
@@ -142,7 +138,7 @@ impl Manager {
     /// Opens an RBD image to be served as the LUN `place`, and joins the image's gateway group.
     async fn open_rbd(
         &self,
-        spec: LunSpec,
+        spec: LunSettings,
         export: Export,
         place: String,
         served: &[(String, Arc<PreparedLun>)],
@@ -153,22 +149,22 @@ impl Manager {
                 spec.path.display()
             )));
         }
-        if let Some(golden) = &export.golden {
+        if let Some(golden) = &spec.from {
             renames::refuse_old_name(&self.inventory, golden).await?;
         }
         let in_force = self.configuration.active();
         ceph::needs_aptpl(&in_force.settings).map_err(ApiError::conflict)?;
-        let (ceph, bound) = (self.configuration.active().ceph.clone(), self.portals.clone());
+        let bound = self.portals.clone();
         let (state, leaving) = (self.state.clone(), self.leaving.clone());
         let opening = tasks::spawn_blocking(move || {
             leaving.refuse(&spec.path)?;
-            let lun = rbd::open(&spec, export, &ceph, &state)?;
+            let lun = rbd::open(&spec, export, &in_force.ceph, &state)?;
             let interfaces = portal_addresses::of_host();
             let portals = in_force.portals.iter().zip(bound);
             let reachable = portals.flat_map(|(portal, bound)| {
                 portal_addresses::reachable(bound, portal.announce.as_ref(), &interfaces)
             });
-            if let Some(gateway) = gateway_of(&lun) {
+            if let Some(gateway) = lun.gateway() {
                 gateway.set_portals(reachable.collect());
             }
             Ok(PendingLun::New(Arc::new(lun), None))

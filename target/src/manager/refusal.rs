@@ -6,10 +6,11 @@ use tokio::task::JoinError;
 
 use crate::server::ChangeError;
 use crate::store::{StoreError, TooManyPorts};
-use crate::volume::error::{LunError, PrepareError};
+use crate::volume::error::{LunError, PrepareError, VolumeError};
 
 /// An error with its HTTP status.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{reason}")]
 pub(crate) struct ApiError {
     /// The HTTP status.
     pub status: StatusCode,
@@ -27,23 +28,29 @@ pub(crate) struct Body {
 
 impl ApiError {
     /// 400: the request is invalid.
-    pub(crate) fn malformed(reason: impl Into<String>) -> Self {
-        Self { status: StatusCode::BAD_REQUEST, reason: reason.into() }
+    pub(crate) fn malformed(reason: impl ToString) -> Self {
+        Self { status: StatusCode::BAD_REQUEST, reason: reason.to_string() }
     }
 
     /// 404: the object does not exist.
-    pub(crate) fn absent(reason: impl Into<String>) -> Self {
-        Self { status: StatusCode::NOT_FOUND, reason: reason.into() }
+    pub(crate) fn absent(reason: impl ToString) -> Self {
+        Self { status: StatusCode::NOT_FOUND, reason: reason.to_string() }
     }
 
     /// 409: the request conflicts with the current state.
-    pub(crate) fn conflict(reason: impl Into<String>) -> Self {
-        Self { status: StatusCode::CONFLICT, reason: reason.into() }
+    pub(crate) fn conflict(reason: impl ToString) -> Self {
+        Self { status: StatusCode::CONFLICT, reason: reason.to_string() }
     }
 
     /// 500: the operation failed after it started.
-    pub(crate) fn failed(reason: impl Into<String>) -> Self {
-        Self { status: StatusCode::INTERNAL_SERVER_ERROR, reason: reason.into() }
+    pub(crate) fn failed(reason: impl ToString) -> Self {
+        Self { status: StatusCode::INTERNAL_SERVER_ERROR, reason: reason.to_string() }
+    }
+}
+
+impl From<VolumeError> for ApiError {
+    fn from(error: VolumeError) -> Self {
+        Self::conflict(error)
     }
 }
 
@@ -67,30 +74,30 @@ impl From<ChangeError> for ApiError {
 /// A task has panicked, or the runtime is stopping.
 impl From<JoinError> for ApiError {
     fn from(error: JoinError) -> Self {
-        Self::failed(error.to_string())
+        Self::failed(error)
     }
 }
 
 impl From<PrepareError> for ApiError {
     fn from(error: PrepareError) -> Self {
-        Self::conflict(error.to_string())
+        Self::conflict(error)
     }
 }
 
 impl From<LunError> for ApiError {
     fn from(error: LunError) -> Self {
-        Self::conflict(error.to_string())
+        Self::conflict(error)
     }
 }
 
 impl From<StoreError> for ApiError {
     fn from(error: StoreError) -> Self {
-        Self::failed(error.to_string())
+        Self::failed(error)
     }
 }
 
 impl From<TooManyPorts> for ApiError {
     fn from(error: TooManyPorts) -> Self {
-        Self::conflict(error.to_string())
+        Self::conflict(error)
     }
 }

@@ -24,7 +24,7 @@ use super::changes::{self, BeginChangeError, Scope};
 use super::connections::all_ended;
 use super::gateway::renames;
 use super::gateway::rollout::Rollout;
-use super::inventory::ServedTarget;
+use super::inventory::DiskId;
 use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
@@ -38,7 +38,7 @@ use crate::settings::plan::{IoChange, Plan, changed_access_settings};
 use crate::settings::spec::LunAddress;
 use crate::tasks;
 use crate::volume::error::PrepareError;
-use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun};
+use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun, PreparedTarget};
 use crate::volume::open::PendingLun;
 use crate::volume::open::probe;
 use crate::volume::open::rbd::Logins;
@@ -133,7 +133,7 @@ impl Manager {
             None => self.read_file(&old).await?,
         };
         drop(file);
-        let renamed = renames::follow(&self.inventory, &mut old, &new).await.map_err(refused)?;
+        let renamed = renames::follow(&self.inventory, &mut old, &new).await.map_err(unchanged)?;
         let plan = self.plan(&old, &new)?;
         let mut touched = images_touched_by(&plan).await?;
         touched.extend(self.touched_by(&plan));
@@ -173,7 +173,7 @@ impl Manager {
     pub(super) async fn open_failed(&self, address: &LunAddress) -> Result<model::LunChanged, ApiError> {
         let config = self.configuration.current();
         if let Some(image) = config.image(address).filter(|image| !is_remote(&image.path)) {
-            probe::check(image).map_err(|error| ApiError::conflict(error.to_string()))?;
+            probe::check(image).map_err(ApiError::conflict)?;
         }
         let image = config.image(address).map(|image| Scope::image(&image.path));
         let _under_way =
@@ -181,7 +181,7 @@ impl Manager {
         let serving = async {
             let opened = self.open_configured(address, &config).await?;
             let Some(opened) = opened else { return Ok(()) };
-            if let Err(refusal) = self.history.check_configured(address, opened.lun()).await {
+            if let Err(refusal) = self.numbers.check_configured(address, DiskId::of(opened.lun())).await {
                 opened.give_up();
                 return Err(refusal);
             }
@@ -283,7 +283,7 @@ impl Manager {
             Ok(looked) => looked.map_err(ApiError::from)?,
             Err(_) => Err(ApiError::conflict(NO_ANSWER)),
         };
-        let mut broken = leave_out(&mut plan, looked.map_err(refused)?);
+        let mut broken = leave_out(&mut plan, looked.map_err(unchanged)?);
         let users = plan.changed_targets.iter().chain(&plan.added_targets);
         // Also check these CHAP secrets against the running server's, because targets added by `ctl` survive
         // the reload but are not in the file.
@@ -295,7 +295,7 @@ impl Manager {
         let _users = if are_same { None } else { Some(self.users.lock().await) };
         self.inventory
             .check_own_secrets(users.into_iter().chain([(None, &discovery)]), &plan.removed_targets)
-            .map_err(refused)?;
+            .map_err(unchanged)?;
         if request.check {
             let mut report = report(&plan, old, &new);
             let note =
@@ -304,7 +304,7 @@ impl Manager {
             return Ok(report);
         }
         if old.single_path != new.single_path {
-            self.history.record_all(&new).await.map_err(refused)?;
+            self.history.record_all(&new).await.map_err(unchanged)?;
         }
         let mut opened = Opened::new();
         let failed = match self.open_into(&plan, &mut opened).await {
@@ -588,7 +588,7 @@ impl Manager {
             luns.into_values().for_each(PendingLun::give_up);
             return Err(refusal);
         }
-        self.serve_target(ServedTarget::new(name.clone(), spec.clone()), luns, None).await
+        self.serve_target(PreparedTarget::new(name.clone(), spec.clone()), luns, None).await
     }
 
     /// Adds a LUN to an existing target as `config` describes it, using `early` if it is already open.
@@ -631,11 +631,7 @@ impl Manager {
     }
 }
 
-fn refused(error: ApiError) -> ReloadError {
-    unchanged(error.reason)
-}
-
-fn unchanged(reason: String) -> ReloadError {
+fn unchanged(reason: impl ToString) -> ReloadError {
     ReloadError::Unchanged(ApiError::conflict(reason))
 }
 
@@ -645,7 +641,7 @@ async fn images_touched_by(plan: &Plan) -> Result<Vec<Scope>, ReloadError> {
     let finding = tasks::spawn_blocking(move || paths.iter().map(|path| Scope::image(path)).collect());
     match tokio::time::timeout(CHECK_TIMEOUT, finding).await {
         Ok(found) => Ok(found.map_err(ApiError::from)?),
-        Err(_) => Err(unchanged(NO_ANSWER.into())),
+        Err(_) => Err(unchanged(NO_ANSWER)),
     }
 }
 

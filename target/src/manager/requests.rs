@@ -8,24 +8,17 @@ use lunkeep_common::scsi::Lun as WireLun;
 use super::model;
 use super::refusal::ApiError;
 use crate::server::config::Redirect;
-use crate::settings::lun::{Kind, LunSettings};
+use crate::settings::lun::{Kind, LunSettings, block_size};
 use crate::settings::paths::is_remote;
 use crate::settings::secret;
 use crate::settings::spec::{Authentication, Credential, LunSpec, Secret, redirect_to};
 
 pub(crate) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, ApiError> {
-    text.parse().map_err(|error: T::Err| ApiError::malformed(error.to_string()))
+    text.parse().map_err(ApiError::malformed)
 }
 
 pub(crate) fn iscsi_name(text: &str) -> Result<IscsiName, ApiError> {
-    IscsiName::foreign(text).map_err(|error| ApiError::malformed(error.to_string()))
-}
-
-pub(crate) fn block_size(bytes: Option<u32>) -> Result<Option<u32>, ApiError> {
-    match bytes {
-        None | Some(512 | 4096) => Ok(bytes),
-        Some(other) => Err(ApiError::malformed(format!("the block size must be 512 or 4096, not {other}"))),
-    }
+    IscsiName::foreign(text).map_err(ApiError::malformed)
 }
 
 pub(crate) fn absolute(path: &Path) -> Result<(), ApiError> {
@@ -48,7 +41,10 @@ pub(crate) fn medium_spec(path: &Path, asked: &model::InsertMedium) -> Result<Lu
         path: path.to_owned(),
         format: asked.format.as_deref().map(parsed).transpose()?,
         create: None,
-        logical_block: block_size(asked.block_size)?,
+        logical_block: asked
+            .block_size
+            .map_or(Ok(None), |bytes| block_size(&bytes.to_string()))
+            .map_err(ApiError::malformed)?,
         read_only: asked.read_only,
         removable: true,
         serial: None,
@@ -82,7 +78,7 @@ pub(crate) fn authentication(
     let users = match (&request.chap_user, &request.chap_secret_file) {
         (None, None) => Vec::new(),
         (Some(name), Some(path)) => {
-            vec![Credential { name: name.clone(), secret: secret_file(path, allow_short)? }]
+            vec![Credential::new(name, secret_file(path, allow_short)?).map_err(ApiError::malformed)?]
         }
         _ => return Err(ApiError::malformed("`chap_user` and `chap_secret_file` must be given together")),
     };

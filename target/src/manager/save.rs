@@ -168,7 +168,7 @@ impl Manager {
         self.config_file.as_deref().ok_or_else(|| ApiError::conflict(NONE))
     }
 
-    async fn write(&self, file: &Path, edit: &Edit<'_>) -> Result<(), String> {
+    async fn write(&self, file: &Path, edit: &Edit<'_>) -> Result<(), ApiError> {
         let Self { inventory, configuration, parents, .. } = self;
         let alone = tokio::time::timeout(WAIT_TIMEOUT, configuration.file.lock()).await;
         let written = alone
@@ -176,7 +176,9 @@ impl Manager {
             .and_then(|_alone| FileWriter { inventory, configuration, parents }.write(file, edit));
         // The further lines of a parser's error quote the file.
         let first_line = |error: SaveError| error.to_string().lines().next().unwrap_or_default().to_owned();
-        written.map_err(|error| format!("cannot save to {}: {}", file.display(), first_line(error)))
+        written.map_err(|error| {
+            ApiError::conflict(format!("cannot save to {}: {}", file.display(), first_line(error)))
+        })
     }
 
     /// Saves temporary changes.
@@ -187,7 +189,7 @@ impl Manager {
         if request.check {
             let short = self.configuration.active().allow_short_secrets;
             let opened = self.rollout.is_none().then(|| Editor::open(&answer.file, short)).transpose();
-            return opened.map(|_| answer).map_err(|error| ApiError::conflict(error.to_string()));
+            return opened.map(|_| answer).map_err(ApiError::conflict);
         }
         let version;
         (answer.saved, version) = self.store(&|| self.selected(&request)).await?;
@@ -219,7 +221,7 @@ impl Manager {
         let described = parts.iter().map(|part| part.describe(&old, &served)).collect();
         let edit = |spec: &mut _| parts.iter().for_each(|part| part.copy(&served, spec));
         let Some(rollout) = &self.rollout else {
-            self.write(self.file()?, &edit).await.map_err(ApiError::conflict)?;
+            self.write(self.file()?, &edit).await?;
             return Ok((described, None));
         };
         let current = rollout.store.call(GroupStore::read).await?;

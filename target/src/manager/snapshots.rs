@@ -24,7 +24,7 @@ use crate::store::snapshots::{file_of, name_of};
 use crate::tasks;
 use crate::telemetry::events::EventKind;
 use crate::volume::change::online;
-use crate::volume::lun::gateway_of;
+use crate::volume::lun::Storage;
 
 /// Maximum number of LUNs in one snapshot transaction. All LUNs are processed at the same time, each on one
 /// of the runtime's 512 blocking threads.
@@ -86,10 +86,10 @@ impl Manager {
 
     pub(crate) async fn snapshot_lun(&self, request: SnapshotLun) -> Result<Snapshot, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
-        if gateway_of(&named.lun).is_some() {
-            return rbd::snapshot(&named, request.name).await;
+        if let Storage::Rbd(gateway) = &named.lun.storage {
+            return rbd::snapshot(&named, gateway, request.name).await;
         }
-        let parent = online::may_snapshot(&named.lun, request.name.as_deref()).map_err(ApiError::conflict)?;
+        let parent = online::may_snapshot(&named.lun, request.name.as_deref())?;
         let LunChanged { lun, path, .. } = named.changed();
         let name = name_of(&path, &parent).unwrap_or_default();
         Group::alone(named, &self.parents)?.create(&self.maintenance, &name).await?;
@@ -100,7 +100,7 @@ impl Manager {
     pub(crate) async fn reset_lun(&self, request: ForceLun) -> Result<LunChanged, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         named.refuse_rbd("use `lun snapshot` and `snapshot revert`, or make a new clone")?;
-        named.lun.image().builtin().map_err(ApiError::conflict)?;
+        named.lun.image().builtin()?;
         let changed = named.changed();
         if !online::is_child(&named.lun)
             || Member::load(named.clone(), &self.parents)?.chosen_parent().is_none()
@@ -150,7 +150,7 @@ impl Manager {
         let DeleteSnapshot { target, name } = request;
         let (group, change) = self.begin_group(target.as_deref())?;
         // Refuse while any LUN of the target is not open, since that LUN may have the snapshot too.
-        self.inventory.unopened(&group.target).next().map_or(Ok(()), Err)?;
+        self.inventory.refuse_unopened(&group.target)?;
         // If no image file has a snapshot of this name, look for an RBD snapshot. A snapshot never spans both
         // image files and RBD LUNs.
         if group.entries(&name).next().is_none() {

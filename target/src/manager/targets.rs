@@ -7,7 +7,7 @@ use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use super::changes::{Change, Scope};
 use super::connections::{all_ended, sessions_ended};
 use super::gateway::known;
-use super::inventory::{DiskId, ServedTarget};
+use super::inventory::DiskId;
 use super::model;
 use super::portals::listen_for;
 use super::refusal::ApiError;
@@ -18,15 +18,15 @@ use super::temporary::{self, Part, source_of};
 use crate::server::config::PortalGroups;
 use crate::server::{ChangeError, RemovedTarget};
 use crate::settings::access::AccessLists as _;
-use crate::settings::access::AccessRules;
+use crate::settings::access::rules;
 use crate::settings::model::{RULE_FLAGS, ServeSpec, needs_rule};
 use crate::settings::name;
 use crate::settings::spec::LunAddress;
 use crate::settings::spec::{Credential, alias};
-use crate::topology::sources::Sources;
-use crate::topology::target::TargetConfig;
+use crate::volume::lun::PreparedTarget;
 use crate::volume::open::PendingLun;
 use crate::volume::open::rbd::{Logins, hand_over};
+use crate::volume::open::server_config::target_config;
 
 impl Manager {
     pub(crate) async fn logout(&self, request: model::Logout) -> Result<model::SessionsEnded, ApiError> {
@@ -53,10 +53,9 @@ impl Manager {
         }
         let names = request.initiators.iter().map(|name| iscsi_name(name)).collect::<Result<_, _>>()?;
         let authentication = authentication(&request, self.configuration.active().allow_short_secrets)?;
-        let mut access = AccessRules::of_names(authentication, names);
-        access.sources =
-            Sources(request.allow_from.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?);
-        access.others = request.others.as_deref().map_or(Ok(access.others), parsed)?;
+        let networks = request.allow_from.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?;
+        let others = request.others.as_deref().map(parsed).transpose()?;
+        let access = rules(authentication, names, networks, others);
         if let Some(portal) = self.configuration.active().network_portal().filter(|_| !access.has_rule()) {
             return Err(ApiError::conflict(needs_rule(Some(&name), portal, RULE_FLAGS)));
         }
@@ -92,7 +91,7 @@ impl Manager {
             let disks = opened.iter().map(|(number, opened)| (*number, DiskId::of(opened.lun()))).collect();
             let advice =
                 "Choose another number, or add the target without this LUN and use `lun add --force`";
-            self.history.check(&name, &access, &disks, advice).await?;
+            self.numbers.check_history(&name, &access, &disks, advice).await?;
             // Do file I/O before taking the `users` lock.
             self.keep_ports(&name, &portal_groups, opened.values().map(PendingLun::lun))?;
             let users = self.users.lock().await;
@@ -107,7 +106,8 @@ impl Manager {
             }
         };
         let luns = BTreeMap::new();
-        let target = ServedTarget { name: name.clone(), alias, luns, access, login, portal_groups, redirect };
+        let target =
+            PreparedTarget { name: name.clone(), alias, luns, access, login, portal_groups, redirect };
         self.serve_target(target, opened, Some((&change, saving))).await?;
         notes.iter().for_each(|note| tracing::warn!("{note}"));
         numbers
@@ -185,7 +185,7 @@ impl Manager {
     /// `request`. [`Self::keep_ports`] must have been called. On failure the LUNs are closed.
     pub(crate) async fn serve_target(
         &self,
-        mut target: ServedTarget,
+        mut target: PreparedTarget,
         opened: BTreeMap<u16, PendingLun>,
         request: Option<(&Change<'_>, &Saving)>,
     ) -> Result<(), ApiError> {
@@ -200,10 +200,8 @@ impl Manager {
             for (number, lun) in &opened {
                 self.refuse_duplicate_identity(&name, *number, lun)?;
             }
-            let ServedTarget { alias, luns, portal_groups, redirect, .. } = target.clone();
-            let luns = luns.iter().map(|(number, lun)| lun.setup(*number)).collect();
-            let logins = self.configuration.login_policy(&target.access, &target.login)?;
-            let setup = TargetConfig { name: name.clone(), alias, luns, logins, portal_groups, redirect };
+            let served =
+                target_config(&target, &self.configuration.active().settings).map_err(ApiError::malformed)?;
             let (config, mut new) = (self.configuration.current(), target.spec());
             for (&number, lun) in &target.luns {
                 let address = LunAddress { target: name.clone(), number };
@@ -218,7 +216,7 @@ impl Manager {
             };
             let unsaved = Saving::new(Some(true));
             let saving = request.map_or(&unsaved, |(_, saving)| saving);
-            self.saved(saving, false, &edit, async { Ok(self.server.add_target(setup).await?) }).await?;
+            self.saved(saving, false, &edit, async { Ok(self.server.add_target(served).await?) }).await?;
             listen_for(&self.server, &self.configuration.active(), &target.access).await;
             self.inventory.targets().insert(name.clone(), target);
             for number in opened.keys() {

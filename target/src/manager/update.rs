@@ -19,7 +19,7 @@ use crate::lun::health::State;
 use crate::settings::lun::{Effect, LunOption, LunSettings, OPTIONS};
 use crate::settings::paths::{absolute, is_remote};
 use crate::volume::change::online;
-use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::lun::PreparedLun;
 use crate::volume::open::Context;
 use crate::volume::open::duplicates::Seen;
 
@@ -81,7 +81,7 @@ impl Manager {
         let has_failed =
             || self.inventory.health_of(named).is_ok_and(|health| health.report().state == State::Failed);
         let is_ejected = || self.server.may_load(&named.target, named.number).is_ok();
-        if gateway_of(lun).is_some() {
+        if lun.is_rbd() {
             Err("the gateways of an RBD LUN share its options; remove the LUN and add it again")
         } else if lun.format == DiskFormat::Nbd && (changes_access || new.removable) {
             Err("it is an NBD export; remove the LUN and add it again")

@@ -8,10 +8,7 @@ use lunkeep_common::scsi::persistent::ReservationType;
 
 use super::connections::sessions_ended;
 use super::gateway::rbd::confirm_reservations;
-use super::gateway::status::LunGateway;
-use super::health::{self, LunHealth};
-use super::io::{LunIoStatus, Memory};
-use super::model;
+use super::model::{self, LunGateway, LunHealth, LunIoStatus, Memory};
 use super::refusal::ApiError;
 use super::state::Manager;
 use super::temporary;
@@ -40,13 +37,13 @@ impl Manager {
         self.inventory.targets().values().map(|target| target.luns.len()).sum()
     }
 
-    pub(crate) async fn status(&self, _: model::Nothing) -> Result<health::Status, ApiError> {
+    pub(crate) async fn status(&self, _: model::Nothing) -> Result<model::Status, ApiError> {
         self.await_reports().await;
         let targets = self.server.targets();
         self.claims.refresh(&self.inventory, &targets).await;
         let targets = targets.into_iter().map(|target| self.target_view(target));
         let memory = self.server.memory();
-        Ok(health::Status {
+        Ok(model::Status {
             version: env!("CARGO_PKG_VERSION").into(),
             pid: std::process::id(),
             draining: self.server.is_draining(),
@@ -76,7 +73,7 @@ impl Manager {
         }
     }
 
-    fn target_view(&self, target: TargetStatus) -> health::Target {
+    fn target_view(&self, target: TargetStatus) -> model::Target {
         let own = self.inventory.luns_of(&target.name);
         let events = self.server.events();
         let luns = target.luns.iter().filter_map(|status| {
@@ -116,7 +113,7 @@ impl Manager {
                 counted: counted(&status.totals),
             };
             let holding = Holding::of(&status.record);
-            Some(health::Lun {
+            Some(model::ServedLun {
                 lun,
                 device_type: (properties.device_type != DeviceType::Disk)
                     .then(|| properties.device_type.name().into()),
@@ -130,13 +127,13 @@ impl Manager {
             })
         });
         let failed = self.inventory.failed_luns().into_iter().filter(|(at, _)| at.target == target.name);
-        let failed = failed.map(|(at, lun)| health::FailedLun {
+        let failed = failed.map(|(at, lun)| model::FailedLun {
             number: at.number,
             path: lun.path,
             reason: lun.reason,
         });
         let sources = self.inventory.targets().get(&target.name).map(|own| own.access.sources.to_strings());
-        health::Target {
+        model::Target {
             failed_luns: failed.collect(),
             name: target.name.to_string(),
             alias: target.alias.clone(),

@@ -2,12 +2,12 @@
 //!
 //! This crate is internal to `lunkeep-target`, and any release may change it. Depend on that crate instead.
 
+#![allow(missing_docs, reason = "the crate is internal")]
 #![allow(rustdoc::private_intra_doc_links, reason = "most of the documentation is for maintainers")]
 // Much of this crate serves only the program. The default build still runs these lints on all of it.
 #![cfg_attr(not(feature = "cli"), allow(dead_code, unreachable_pub, unused_imports, unused_mut))]
 
 #[cfg(feature = "cli")]
-#[doc(hidden)]
 pub mod ceph;
 /// Without `cli`, this module has only the plain data types that `settings` needs.
 #[cfg(not(feature = "cli"))]
@@ -19,13 +19,9 @@ mod ceph {
     pub(crate) use name::ImageName;
 }
 #[cfg(feature = "cli")]
-#[doc(hidden)]
 pub mod gateway;
-#[doc(hidden)]
 pub mod limits;
-#[doc(hidden)]
 pub mod settings;
-#[doc(hidden)]
 pub mod volume;
 
 use lunkeep_target_engine::{backend, iscsi, server, store, tasks, topology};

@@ -160,7 +160,7 @@ fn check_exit_codes_match_qemu() {
 
 fn write(path: &Path, at: u64, bytes: &[u8]) {
     let opened = open::open(path, None, Access::ReadWrite, &open::ParentArgs::default())
-        .map_err(|e| e.message)
+        .map_err(|e| e.to_string())
         .unwrap();
     let disk = opened.disk(Access::ReadWrite).unwrap();
     disk.write_at(&[std::io::IoSlice::new(bytes)], at).unwrap();
@@ -426,7 +426,7 @@ fn resetting_child_image_keeps_its_size() {
         execute(&["check"], &[&path("child")]).unwrap();
         execute(&["compare"], &[&path("child"), &larger]).unwrap();
         let opened = |path: &Path| open::open(path, None, Access::ReadOnly, &open::ParentArgs::default());
-        let disk = opened(&path("child")).map_err(|e| e.message).unwrap().disk(Access::ReadOnly).unwrap();
+        let disk = opened(&path("child")).unwrap().disk(Access::ReadOnly).unwrap();
         assert_eq!(disk.geometry().size, 30 << 20, "{extension}");
     }
 }
@@ -539,7 +539,7 @@ fn parent_search_skips_other_images_with_the_same_name() {
 /// Leaves the image as if `serve` had been killed after an unflushed write.
 fn write_and_be_killed(path: &Path, at: u64, bytes: &[u8]) {
     let opened = open::open(path, None, Access::ReadWrite, &open::ParentArgs::default());
-    let opened = opened.map_err(|e| e.message).unwrap();
+    let opened = opened.unwrap();
     opened.host.allow_sidecar(true);
     opened.disk(Access::ReadWrite).unwrap().write_at(&[std::io::IoSlice::new(bytes)], at).unwrap();
 }
@@ -622,7 +622,7 @@ fn convert_keeps_sector_size() {
     execute(&["create", "--size=8M", "--sector-size=4096"], &[&path("a.vhdx")]).unwrap();
     let sector = |name: &str| {
         let opened = open::open(&path(name), None, Access::ReadOnly, &open::ParentArgs::default());
-        opened.map_err(|e| e.message).unwrap().disk(Access::ReadOnly).unwrap().geometry().logical_block
+        opened.unwrap().disk(Access::ReadOnly).unwrap().geometry().logical_block
     };
     execute(&["convert"], &[&path("a.vhdx"), &path("b.vhdx")]).unwrap();
     execute(&["convert", "--sector-size=512"], &[&path("a.vhdx"), &path("c.vhdx")]).unwrap();

@@ -302,6 +302,7 @@ fn is_binary(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::settings::access::AccessRules;
 
     fn args(line: &str) -> Result<ServeArgs, clap::Error> {
         ServeArgs::try_parse_from(["serve"].into_iter().chain(line.split_whitespace()))

@@ -20,11 +20,12 @@ use std::time::Duration;
 
 use lunkeep_common::text::escape;
 use lunkeep_common::text::shell;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 pub(super) use args::ServeArgs;
-use signals::{Hangups, Signals};
+use signals::Signals;
 
 use self::facts::{Endpoints, ServerInfo};
 use self::notify::ServiceManager;
@@ -82,7 +83,7 @@ pub(super) struct Launch {
 
 impl Launch {
     pub(super) fn of(args: ServeArgs) -> Self {
-        Self { args: args.clone(), read: Box::new(move || Ok(args.settings()?)), started: Box::new(drop) }
+        Self { args: args.clone(), read: Box::new(move || args.settings()), started: Box::new(drop) }
     }
 }
 
@@ -199,7 +200,8 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, launch: Lau
     let no_handler = |error| failed(format_args!("cannot install signal handlers: {error}"));
     let mut signals = Signals::new(args.config.is_none()).map_err(no_handler)?;
     // Install the handler before the slow steps, so that an early SIGHUP does not kill the process.
-    let hangups = args.config.as_ref().map(|_| Hangups::new()).transpose().map_err(no_handler)?;
+    let hangups =
+        args.config.as_ref().map(|_| signal(SignalKind::hangup())).transpose().map_err(no_handler)?;
     clone::set_cancelled(false);
     let (prepared, failed_luns) = open(&mut spec, group.as_ref(), &mut signals).await?;
     let spec = &spec;
@@ -336,8 +338,8 @@ async fn report_waits(manager: Arc<Manager>) {
 }
 
 /// Reloads the configuration at each SIGHUP.
-async fn reload_at(mut hangups: Hangups, manager: Arc<Manager>) {
-    while hangups.next().await {
+async fn reload_at(mut hangups: Signal, manager: Arc<Manager>) {
+    while hangups.recv().await.is_some() {
         if let Err(refusal) = manager.clone().reload_when_possible().await {
             tracing::error!(reason = %refusal.reason, "the configuration was not fully applied");
         }

@@ -64,22 +64,6 @@ fn ignores_hangup() -> bool {
     stat.is_ok_and(|stat| stat.sigignore & 1 == 1)
 }
 
-/// SIGHUP as a reload request.
-#[derive(Debug)]
-pub(super) struct Hangups(Signal);
-
-impl Hangups {
-    /// Installs the handler.
-    pub(super) fn new() -> io::Result<Self> {
-        Ok(Self(signal(SignalKind::hangup())?))
-    }
-
-    /// Waits for the next SIGHUP; false if no more can arrive.
-    pub(super) async fn next(&mut self) -> bool {
-        self.0.recv().await.is_some()
-    }
-}
-
 /// When the last signal came.
 #[derive(Debug, Default)]
 struct Repetition(Option<Instant>);

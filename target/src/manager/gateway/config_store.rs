@@ -1,20 +1,21 @@
 //! Reads and writes the configuration that a group of gateways keeps in Ceph.
 
 use std::collections::BTreeSet;
-use std::path::Path;
-use std::sync::{Arc, Mutex, mpsc};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::ceph::ClientConfig;
-use crate::gateway::GatewayError;
+use crate::ceph::{ClientConfig, ImageName};
 use crate::gateway::group::{GroupStore, Head, LunPlace, Report, Revision, lost};
+use crate::gateway::{GatewayError, bounded};
 use crate::manager::refusal::ApiError;
 use crate::manager::sync::lock;
 use crate::settings::ceph::CephSpec;
 use crate::settings::config;
+use crate::settings::error::SettingError;
 use crate::settings::group::{Stored, first_without_rule};
 use crate::settings::model::{RULE_KEYS, ServeSpec, TargetSpec};
 use crate::store::rules_version::RulesVersion;
@@ -36,12 +37,39 @@ pub(crate) struct ConfigStore {
     pub(crate) report: Mutex<Report>,
 }
 
+/// Why a gateway cannot join its group, or a file cannot become the group's configuration.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum GroupError {
+    #[error("{} has no key `group`", .0.display())]
+    NoGroup(PathBuf),
+    #[error("{} has no [[target]]; use --force to remove all targets", .0.display())]
+    NoTargets(PathBuf),
+    #[error("target {0} has no access rule, so no other host could log in\n{RULE_KEYS}")]
+    NoRule(String),
+    #[error("{0}\nthe group's stored secret is unavailable; put a `secret_file` in its place")]
+    StoredSecret(SettingError),
+    #[error("another change to the group came first")]
+    Overtaken,
+    #[error(
+        "the targets, [discovery] and single_path belong to the group; change them with `ctl group apply FILE`"
+    )]
+    Edited,
+    #[error("cannot read the configuration of group {0}: {1}")]
+    Join(ImageName, ApiError),
+    #[error("cannot {0}: {1}")]
+    Call(&'static str, ApiError),
+    #[error(transparent)]
+    Setting(#[from] SettingError),
+    #[error(transparent)]
+    Gateway(#[from] GatewayError),
+}
+
 pub(crate) async fn call_ceph<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, GatewayError> + Send + 'static,
 ) -> Result<T, ApiError> {
     match timeout(CEPH_TIMEOUT, tasks::spawn_blocking(work)).await {
-        Ok(done) => done?.map_err(|error| ApiError::conflict(error.to_string())),
-        Err(_) => Err(ApiError::failed(GatewayError::Timeout.to_string())),
+        Ok(done) => done?.map_err(ApiError::conflict),
+        Err(_) => Err(ApiError::failed(GatewayError::Timeout)),
     }
 }
 
@@ -76,26 +104,26 @@ pub(crate) fn luns_of(spec: &ServeSpec) -> BTreeSet<LunPlace> {
 
 /// Refuses a `file` without targets, unless forced: the operator may have given a gateway's local
 /// configuration file instead of the group's.
-pub(crate) fn refuse_no_targets(file: &Path, loaded: &ServeSpec, force: bool) -> Result<(), String> {
+pub(crate) fn refuse_no_targets(file: &Path, loaded: &ServeSpec, force: bool) -> Result<(), GroupError> {
     if loaded.targets.is_empty() && !force {
-        return Err(format!("{} has no [[target]]; use --force to remove all targets", file.display()));
+        return Err(GroupError::NoTargets(file.into()));
     }
     Ok(())
 }
 
 fn has_shared_part(spec: &ServeSpec) -> bool {
     let empty = ServeSpec { ceph: spec.ceph.clone(), ..ServeSpec::default() };
-    Stored::of(spec) != Stored::of(&empty)
+    Stored::of(spec).ok() != Stored::of(&empty).ok()
 }
 
 /// Fails if a LUN of `target` would reuse a LUN number that belonged to a different disk. Blocks.
-fn check_numbers(spec: &ServeSpec, target: &TargetSpec) -> Result<(), String> {
-    let mut predecessors = numbers::predecessors(spec, target).map_err(|error| error.to_string())?;
+fn check_numbers(spec: &ServeSpec, target: &TargetSpec) -> Result<(), GatewayError> {
+    let mut predecessors = numbers::predecessors(spec, target)?;
     for (number, image) in target.images() {
         let (Some(name), Some(old)) = (&target.name, predecessors.remove(&number)) else { continue };
         let naa = rbd::peek(&image.path, &spec.ceph);
         if let Some(old) = old.iter().find(|old| !old.is(naa, image.block_size)) {
-            return Err(old.refusal(name, &image.path));
+            return Err(GatewayError::Refused(old.refusal(name, &image.path)));
         }
     }
     Ok(())
@@ -115,20 +143,17 @@ fn send_report(store: &GroupStore, gateway: &str, report: Report) -> Result<Head
 impl ConfigStore {
     /// Replaces the shared settings in `spec` with the group's stored configuration, if there is one. Changes
     /// nothing in Ceph. Blocks.
-    pub(crate) fn join(spec: &mut ServeSpec) -> Result<Option<Self>, String> {
+    pub(crate) fn join(spec: &mut ServeSpec) -> Result<Option<Self>, GroupError> {
         let (Some(name), Some(gateway)) = (spec.ceph.group.clone(), spec.ceph.gateway.clone()) else {
             return Ok(None);
         };
-        let failed =
-            |refusal: ApiError| format!("cannot read the configuration of group {name}: {}", refusal.reason);
+        let failed = |error| GroupError::Join(name.clone(), error);
         let (client, place) = (spec.ceph.client.clone(), name.clone());
         let own = Stored::of(spec)?;
-        let (sender, result) = mpsc::channel();
+
         let read = move || GroupStore::connect(&client, &place).and_then(|store| Ok((store.read()?, store)));
-        tasks::spawn_thread("group-connect", move || drop(sender.send(read())))
-            .map_err(|error| error.to_string())?;
-        let read = result.recv_timeout(CEPH_TIMEOUT).unwrap_or(Err(GatewayError::Timeout));
-        let (revision, store) = read.map_err(|error| failed(ApiError::conflict(error.to_string())))?;
+        let (revision, store) =
+            bounded(CEPH_TIMEOUT, read).map_err(|error| failed(ApiError::conflict(error)))?;
         let group =
             Self { store, gateway, own: Mutex::new([own.clone(), own.clone()]), report: Mutex::default() };
         if revision.version > 0 {
@@ -151,29 +176,24 @@ impl ConfigStore {
         flags: &ClientConfig,
         allow_short_secrets: bool,
         force: bool,
-    ) -> Result<u64, String> {
-        let text = config::read(file).map_err(|error| error.to_string())?;
+    ) -> Result<u64, GroupError> {
+        let text = config::read(file).map_err(SettingError::from)?;
         // Load the file with placeholder secrets first, to get the group's name. The file may refer to stored
         // secrets, which can be read only once the group is known.
         let CephSpec { client, group, .. } =
             Stored::default().with_text(&text)?.load(file, allow_short_secrets)?.ceph;
-        let name = group.ok_or_else(|| format!("{} has no key `group`", file.display()))?;
+        let name = group.ok_or_else(|| GroupError::NoGroup(file.into()))?;
         let client = flags.clone().or(client);
-        let store = GroupStore::connect(&client, &name).map_err(|error| error.to_string())?;
+        let store = GroupStore::connect(&client, &name)?;
         let current = store.read().ok();
         let stored = current.as_ref().and_then(|revision| stored_of(revision).ok()).unwrap_or_default();
         // Attribute any error to a missing stored secret, because the file loaded successfully with
         // placeholder secrets above.
-        let advise = |error| {
-            format!("{error}\nthe group's stored secret is unavailable; put a `secret_file` in its place")
-        };
-        let mut spec = stored.load(file, allow_short_secrets).map_err(advise)?;
+        let mut spec = stored.load(file, allow_short_secrets).map_err(GroupError::StoredSecret)?;
         refuse_no_targets(file, &spec, force)?;
         // The file may be the output of 0.1.3, where such a target admitted anyone.
         if let Some(name) = first_without_rule(&text).filter(|_| !force) {
-            return Err(format!(
-                "target {name} has no access rule, so no other host could log in\n{RULE_KEYS}"
-            ));
+            return Err(GroupError::NoRule(name));
         }
         spec.check_rbd()?;
         let new = Stored::of(&spec)?;
@@ -189,10 +209,7 @@ impl ConfigStore {
         };
         spec.targets.iter().try_for_each(|target| check_numbers(&spec, target))?;
         let version = store.restore(current, new.text.clone(), new.encoded_secrets(), luns_of(&spec));
-        version
-            .map_err(|error| error.to_string())?
-            .map(|head| head.version)
-            .ok_or_else(|| "another change to the group came first".into())
+        Ok(version?.ok_or(GroupError::Overtaken)?.version)
     }
 
     fn start_with(&self, spec: &ServeSpec, head: Head) {
@@ -207,7 +224,7 @@ impl ConfigStore {
 
     /// If the group's configuration has changed since `spec` was read, returns the new settings with which to
     /// retry the start-up.
-    pub(crate) async fn newer_settings(&self, spec: &ServeSpec) -> Result<Option<ServeSpec>, String> {
+    pub(crate) async fn newer_settings(&self, spec: &ServeSpec) -> Result<Option<ServeSpec>, GroupError> {
         let reading = async {
             if self.call(GroupStore::read_without_secrets).await?.head().id == spec.ceph.rules.get() {
                 return Ok(None);
@@ -220,22 +237,22 @@ impl ConfigStore {
             self.start_with(&new, revision.head());
             Ok(Some(new))
         };
-        reading.await.map_err(|it: ApiError| format!("cannot read the group's configuration: {}", it.reason))
+        reading.await.map_err(|error| GroupError::Call("read the group's configuration", error))
     }
 
     /// Publishes which configuration version this gateway has applied, so that later configuration changes
     /// wait for this gateway. If the group is new, first stores this server's settings as version 1. Call it
     /// after the LUNs have opened successfully.
-    pub(crate) async fn enrol(&self, spec: &ServeSpec) -> Result<(), String> {
+    pub(crate) async fn enrol(&self, spec: &ServeSpec) -> Result<(), GroupError> {
         if self.is_new() && !spec.targets.is_empty() {
             let stored = self.publish(Revision::default(), &Stored::of(spec)?, false).await;
             let version =
-                stored.map_err(|it| format!("cannot store the group's configuration: {}", it.reason))?;
+                stored.map_err(|error| GroupError::Call("store the group's configuration", error))?;
             self.start_with(spec, version.unwrap_or_default());
         }
         let (gateway, report) = (self.gateway.clone(), lock(&self.report).clone());
         let sent = self.call(move |store| send_report(store, &gateway, report)).await;
-        sent.map(drop).map_err(|it| format!("cannot report to the group: {}", it.reason))
+        sent.map(drop).map_err(|error| GroupError::Call("report to the group", error))
     }
 
     pub(crate) async fn call<T: Send + 'static>(
@@ -261,10 +278,10 @@ impl ConfigStore {
     /// Combines the local settings from the reloaded configuration `file` with the group-wide settings from
     /// `active`. Fails if the group-wide settings in the file were edited, rather than silently ignoring the
     /// edit.
-    pub(crate) fn overlay(&self, mut file: ServeSpec, active: &ServeSpec) -> Result<ServeSpec, String> {
+    pub(crate) fn overlay(&self, mut file: ServeSpec, active: &ServeSpec) -> Result<ServeSpec, GroupError> {
         let shared = Stored::of(&file)?;
         if has_shared_part(&file) && !lock(&self.own).contains(&shared) && shared != Stored::of(active)? {
-            return Err("the targets, [discovery] and single_path belong to the group; change them with `ctl group apply FILE`".into());
+            return Err(GroupError::Edited);
         }
         file.ceph.rules = active.ceph.rules.clone();
         Ok(file.with_shared(active))

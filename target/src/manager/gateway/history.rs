@@ -1,8 +1,8 @@
-//! Checks each change of a gateway's LUN numbers against their [history](numbers), and records the change
-//! before initiators can see it. A server that is not a gateway keeps no history.
+//! Reads the [history](numbers) of a gateway's LUN numbers, and records each change before initiators can
+//! see it. A server that is not a gateway keeps no history.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use lunkeep_common::name::IscsiName;
@@ -10,13 +10,12 @@ use lunkeep_common::name::IscsiName;
 use super::config_store::call_ceph;
 use crate::gateway::history::Binding;
 use crate::manager::configuration::Configuration;
-use crate::manager::inventory::{DiskId, Disks, Inventory};
+use crate::manager::inventory::{Disks, Inventory};
 use crate::manager::refusal::ApiError;
 use crate::settings::access::AccessRules;
 use crate::settings::model::ServeSpec;
 use crate::settings::paths::is_rbd;
-use crate::settings::spec::LunAddress;
-use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::lun::PreparedLun;
 use crate::volume::open::numbers::{self, Recording, View};
 
 type Served = BTreeMap<u16, Arc<PreparedLun>>;
@@ -34,76 +33,27 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Reads which disks the initiators of `target` may have seen under each LUN number. `paths` are the
-    /// images about to be added, and `view` gives the LUN numbers under which initiators will see them.
-    async fn read(
+    /// For each LUN of `target`, the disks that initiators may know under the numbers that `access` gives that
+    /// LUN. `luns` and the image `unnumbered` are about to be served.
+    pub(crate) async fn predecessors(
         &self,
         target: &IscsiName,
-        mut paths: Vec<PathBuf>,
-        view: View,
-    ) -> Result<Vec<Binding>, ApiError> {
-        paths.extend(self.inventory.luns_of(target).values().map(|lun| lun.path.clone()));
+        access: &AccessRules,
+        luns: &Disks,
+        unnumbered: Option<&Path>,
+    ) -> Result<BTreeMap<u16, Vec<Binding>>, ApiError> {
+        let served = self.inventory.luns_of(target);
+        let new = luns.values().map(|lun| &*lun.path).chain(unnumbered);
+        let paths = new.chain(served.values().map(|lun| &*lun.path));
         let config = self.configuration.active();
-        let Some(history) = numbers::history(&config.ceph, target, paths) else { return Ok(Vec::new()) };
-        call_ceph(move || view.read(&config, history)).await.map_err(|refusal| unavailable(target, refusal))
-    }
-
-    /// Checks whether the access rules `access` would show one of `luns` to an initiator under a LUN number
-    /// that previously belonged to another disk. If so, returns the old disk's history entry and the new
-    /// LUN's image path.
-    async fn replaced_disk(
-        &self,
-        target: &IscsiName,
-        access: &AccessRules,
-        luns: &Disks,
-    ) -> Result<Option<(Binding, PathBuf)>, ApiError> {
+        let Some(history) = numbers::history(&config.ceph, target, paths) else { return Ok(BTreeMap::new()) };
         let recorded = luns.iter().filter(|(_, lun)| is_rbd(&lun.path)).map(|(number, _)| *number);
-        let paths = luns.values().map(|lun| lun.path.clone()).collect();
-        let known = self.read(target, paths, View::new(access, recorded)).await?;
-        let mut earlier = View::new(access, luns.keys().copied()).predecessors(&known);
-        Ok(luns.iter().find_map(|(number, new)| {
-            let old = earlier.remove(number)?.into_iter().find(|old| !old.is(new.naa, new.block))?;
-            Some((old, new.path.clone()))
-        }))
-    }
-
-    /// Fails if one of `luns` would [take another disk's LUN number](Self::replaced_disk). Appends `advice`
-    /// to the error message.
-    pub(crate) async fn check(
-        &self,
-        target: &IscsiName,
-        access: &AccessRules,
-        luns: &Disks,
-        advice: &str,
-    ) -> Result<(), ApiError> {
-        match self.replaced_disk(target, access, luns).await? {
-            Some((old, new)) => Err(ApiError::conflict(format!("{}. {advice}", old.conflict(target, &new)))),
-            None => Ok(()),
-        }
-    }
-
-    /// As [`Self::check`], for a configured LUN that is being opened after an earlier attempt failed.
-    pub(crate) async fn check_configured(&self, at: &LunAddress, lun: &PreparedLun) -> Result<(), ApiError> {
-        let access = self.inventory.access(Some(&at.target))?;
-        let luns = Disks::from([(at.number, DiskId::of(lun))]);
-        let replaced = self.replaced_disk(&at.target, &access, &luns).await?;
-        replaced.map_or(Ok(()), |(old, new)| Err(ApiError::conflict(old.refusal(&at.target, &new))))
-    }
-
-    /// The LUN numbers of `target` that previously belonged to a disk other than `disk`, and that
-    /// [`Self::check`] would therefore refuse.
-    pub(crate) async fn retired_numbers(
-        &self,
-        target: &IscsiName,
-        disk: &DiskId,
-    ) -> Result<BTreeSet<u16>, ApiError> {
-        let access = self.inventory.access(Some(target))?;
-        let known = self.read(target, vec![disk.path.clone()], View::new(&access, [])).await?;
+        let view = View::new(access, recorded);
+        let known = call_ceph(move || view.read(&config, history)).await;
+        let known = known.map_err(|refusal| unavailable(target, refusal))?;
         let masked = access.entries.values().flat_map(|entry| &entry.grant.luns).flat_map(BTreeMap::values);
         let candidates = known.iter().map(|old| old.number).chain(masked.copied());
-        let mut earlier = View::new(&access, candidates).predecessors(&known);
-        earlier.retain(|_, old| old.iter().any(|old| !old.is(disk.naa, disk.block)));
-        Ok(earlier.into_keys().collect())
+        Ok(View::new(access, candidates).predecessors(&known))
     }
 
     /// Whether the new access rules `access` could show an initiator a LUN of `target` under a number that
@@ -119,7 +69,7 @@ impl History {
     pub(crate) async fn record_removal(&self, target: &IscsiName, luns: Vec<u16>) {
         let config = self.configuration.active();
         let served = self.inventory.luns_of(target);
-        let mut removed = luns.iter().filter_map(|lun| gateway_of(served.get(lun)?));
+        let mut removed = luns.iter().filter_map(|lun| served.get(lun)?.gateway());
         let is_seen = removed.any(|lun| numbers::may_redirect(&config) || lun.has_initiators());
         let (true, Ok(access)) = (is_seen, self.inventory.access(Some(target))) else { return };
         if let Err(refusal) =

@@ -18,7 +18,7 @@ use crate::settings::model::ServeSpec;
 use crate::store::known_disks::KnownDisks;
 use crate::tasks;
 use crate::topology::known_disks::learn;
-use crate::volume::lun::{Prepared, PreparedLun, gateway_of};
+use crate::volume::lun::{Prepared, PreparedLun};
 
 /// How often the known disks are exchanged with other gateways. A login triggers an exchange immediately.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ pub(crate) struct KnownRecords(BTreeMap<IscsiName, KnownRecord>);
 
 /// A RADOS client for each namespace that holds one of `luns`; `None` if there is no RBD LUN.
 fn places<'a>(luns: impl IntoIterator<Item = &'a Arc<PreparedLun>>) -> Option<Places> {
-    let luns = Vec::from_iter(luns.into_iter().filter_map(|lun| gateway_of(lun)));
+    let luns = Vec::from_iter(luns.into_iter().filter_map(|lun| lun.gateway()));
     (!luns.is_empty()).then(|| Places::of(luns))
 }
 

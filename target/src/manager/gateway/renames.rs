@@ -11,13 +11,13 @@ use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::paths::is_rbd;
 use crate::settings::spec::LunAddress;
 use crate::tasks;
-use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::lun::PreparedLun;
 
 /// Whether `path` names the image that `lun` serves.
 async fn is_named(lun: Arc<PreparedLun>, path: &Path) -> Result<bool, ApiError> {
     let Some(name) = path.to_str().and_then(|path| path.parse().ok()) else { return Ok(false) };
-    let asking = tasks::spawn_blocking(move || gateway_of(&lun).map_or(Ok(false), |lun| lun.is_named(name)));
-    asking.await?.map_err(|error| ApiError::conflict(error.to_string()))
+    let asking = tasks::spawn_blocking(move || lun.gateway().map_or(Ok(false), |lun| lun.is_named(name)));
+    asking.await?.map_err(ApiError::conflict)
 }
 
 /// Updates the paths of renamed RBD images in `old` to match `new`, so that a reload does not replace
@@ -44,7 +44,7 @@ pub(crate) async fn show(inventory: &Inventory, renamed: Vec<(LunAddress, PathBu
         if let Ok(named) = inventory.at(&address) {
             let name = path.to_str().and_then(|path| path.parse().ok());
             named.lun.image().spec.path = path;
-            let record = move || gateway_of(&named.lun).zip(name).map(|(lun, name)| lun.record_name(name));
+            let record = move || named.lun.gateway().zip(name).map(|(lun, name)| lun.record_name(name));
             // Ignore a failure to record the new name in Ceph. At worst, the old image name cannot be
             // reused for this LUN number.
             drop(tasks::spawn_blocking(record).await);

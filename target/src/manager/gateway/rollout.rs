@@ -19,7 +19,7 @@ use crate::manager::sync::lock;
 use crate::settings::access::AccessRules;
 use crate::settings::group::Stored;
 use crate::settings::spec::LunAddress;
-use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::lun::PreparedLun;
 use crate::volume::parallel::parallel_map;
 
 /// A gateway counts as running if it writes a progress report within this time.
@@ -66,7 +66,7 @@ impl Rollout {
     /// The gateways that are currently a member of at least one LUN's gateway group.
     fn gateways_up(&self) -> BTreeSet<String> {
         let luns = self.inventory.luns();
-        let all = luns.iter().filter_map(|(_, lun)| gateway_of(lun)).flat_map(|lun| lun.status().gateways);
+        let all = luns.iter().filter_map(|(_, lun)| lun.gateway()).flat_map(|lun| lun.status().gateways);
         all.filter(|gateway| gateway.up).map(|gateway| gateway.name).collect()
     }
 
@@ -74,7 +74,7 @@ impl Rollout {
     /// outside the group is serving one of them.
     pub(crate) async fn restrict_luns(&self) -> Result<(), ApiError> {
         let mut luns = self.inventory.luns();
-        luns.retain(|(_, lun)| gateway_of(lun).is_some_and(|lun| !lun.is_restricted()));
+        luns.retain(|(_, lun)| lun.gateway().is_some_and(|lun| !lun.is_restricted()));
         if luns.is_empty() {
             return Ok(());
         }
@@ -87,7 +87,7 @@ impl Rollout {
         }
         call_ceph(move || {
             let results = parallel_map(luns, |(at, lun)| {
-                let restricted = gateway_of(&lun)?.restrict_to_group(&members);
+                let restricted = lun.gateway()?.restrict_to_group(&members);
                 Some(restricted.map_err(|error| GatewayError::Refused(format!("LUN {at}: {error}"))))
             });
             results.into_iter().flatten().collect()
@@ -132,7 +132,7 @@ impl Rollout {
         let (served, members) = (self.inventory.luns(), updated.clone());
         let check = move |(at, lun): (LunAddress, Arc<PreparedLun>)| {
             let place = (at.target.to_string(), at.number, lun.path.to_string_lossy().into());
-            (place, gateway_of(&lun).map_or(Ok(true), |lun| lun.is_limited_to(&members)))
+            (place, lun.gateway().map_or(Ok(true), |lun| lun.is_limited_to(&members)))
         };
         for (place, is_limited) in call_ceph(move || Ok(parallel_map(served, check))).await? {
             match is_limited {

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::device::AccessState;
-use crate::gateway::LunStatus;
+use crate::gateway::{GatewayLun, LunStatus, MaintenanceError};
 use crate::manager::inventory::Inventory;
+pub(crate) use crate::manager::model::LunGateway;
 use crate::manager::refusal::ApiError;
 use crate::settings::spec::LunAddress;
 use crate::tasks;
-use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::lun::PreparedLun;
 use crate::volume::parallel::parallel_map;
 
 /// This server and the gateways that share a LUN with it.
@@ -40,21 +41,6 @@ pub(crate) struct Gateway {
     pub(crate) luns: Vec<String>,
 }
 
-/// The ownership and path state of a LUN that gateways share.
-#[derive(Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct LunGateway {
-    /// The gateway that owns the LUN; null while the LUN is moving or Ceph is unreachable.
-    pub(crate) owner: Option<String>,
-    /// The state of the path through this server: `active`, `standby` or `unavailable`.
-    pub(crate) access: String,
-    /// Number of times that this server has fenced another gateway to take over the LUN.
-    pub(crate) takeovers: u64,
-    /// Whether any gateway has yet to confirm that it enforces the latest reservation change.
-    #[serde(default)]
-    pub(crate) reservations_pending: bool,
-}
-
 /// Moves a LUN to another gateway.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -80,7 +66,7 @@ pub(crate) struct DrainGateway {
 
 /// The status of the LUN's gateway group. `None` for a file, or an RBD image served without `--gateway`.
 pub(crate) fn group_status(lun: &PreparedLun) -> Option<LunStatus> {
-    Some(gateway_of(lun)?.status()).filter(|status| !status.gateways.is_empty())
+    Some(lun.gateway()?.status()).filter(|status| !status.gateways.is_empty())
 }
 
 impl LunGateway {
@@ -124,10 +110,10 @@ impl Gateways {
 pub(crate) async fn change_all(
     inventory: &Inventory,
     luns: Vec<(LunAddress, Arc<PreparedLun>)>,
-    change: impl Fn(&crate::gateway::GatewayLun) -> Result<(), String> + Send + Sync + 'static,
+    change: impl Fn(&GatewayLun) -> Result<(), MaintenanceError> + Send + Sync + 'static,
 ) -> Result<Gateways, ApiError> {
     let change = move |(address, lun): (LunAddress, Arc<PreparedLun>)| {
-        change(gateway_of(&lun)?).err().map(|error| format!("LUN {address}: {error}"))
+        change(lun.gateway()?).err().map(|error| format!("LUN {address}: {error}"))
     };
     let results = tasks::spawn_blocking(move || parallel_map(luns, change)).await?;
     match results.into_iter().flatten().collect::<Vec<_>>().as_slice() {

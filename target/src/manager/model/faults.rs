@@ -16,8 +16,6 @@ fn probability<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>
 }
 
 /// A fault to inject.
-///
-/// Request of `POST /v1/faults`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -65,8 +63,6 @@ pub(crate) struct AddFault {
 }
 
 /// The initiators whose isolation ends.
-///
-/// Request of `POST /v1/faults/heal`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -76,8 +72,6 @@ pub(crate) struct Heal {
 }
 
 /// A simulated power loss.
-///
-/// Request of `POST /v1/faults/power-cycle`.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -98,8 +92,6 @@ pub(crate) struct PowerCycle {
 }
 
 /// The result of a simulated power loss.
-///
-/// Response of `POST /v1/faults/power-cycle`.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct PowerCycled {
@@ -111,8 +103,6 @@ pub(crate) struct PowerCycled {
 }
 
 /// Injected faults.
-///
-/// Response of `GET /v1/faults`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Faults {

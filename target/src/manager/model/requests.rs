@@ -51,8 +51,6 @@ pub(super) fn at_most<'de, const MAX: u64, D: Deserializer<'de>, T: Deserialize<
 pub(crate) struct Nothing {}
 
 /// Names a LUN.
-///
-/// Request of `POST /v1/luns/remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -62,8 +60,6 @@ pub(crate) struct LunName {
 }
 
 /// Names a LUN.
-///
-/// Request of `POST /v1/luns/reset` and `POST /v1/luns/eject`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -78,8 +74,6 @@ pub(crate) struct ForceLun {
 }
 
 /// A LUN and its new size.
-///
-/// Request of `POST /v1/luns/grow`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -91,8 +85,6 @@ pub(crate) struct GrowLun {
 }
 
 /// A LUN to snapshot.
-///
-/// Request of `POST /v1/luns/snapshot`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -105,8 +97,6 @@ pub(crate) struct SnapshotLun {
 }
 
 /// A medium to insert into a removable LUN.
-///
-/// Request of `POST /v1/luns/insert`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -140,8 +130,6 @@ pub(crate) struct Redirect {
 }
 
 /// Sets or removes a target's login redirection.
-///
-/// Request of `POST /v1/targets/redirect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -154,8 +142,6 @@ pub(crate) struct RedirectTarget {
 }
 
 /// A target to remove.
-///
-/// Request of `POST /v1/targets/remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -168,8 +154,6 @@ pub(crate) struct RemoveTarget {
 }
 
 /// Faults to remove.
-///
-/// Request of `POST /v1/faults/remove`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -179,8 +163,6 @@ pub(crate) struct RemoveFaults {
 }
 
 /// A unit attention condition to raise.
-///
-/// Request of `POST /v1/faults/attention`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -195,8 +177,6 @@ pub(crate) struct ForceAttention {
 }
 
 /// The sessions to disconnect. Set exactly one of `session` and `target`.
-///
-/// Request of `POST /v1/faults/disconnect`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -208,8 +188,6 @@ pub(crate) struct WhichSessions {
 }
 
 /// The sessions to freeze. Set exactly one of `session` and `target`.
-///
-/// Request of `POST /v1/faults/freeze`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -227,8 +205,6 @@ pub(crate) struct FreezeSessions {
 }
 
 /// The sessions to log out. Set exactly one of `session` and `target`.
-///
-/// Request of `POST /v1/sessions/logout`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -242,8 +218,6 @@ pub(crate) struct Logout {
 }
 
 /// Selects the PDUs of a trace.
-///
-/// Request of `GET /v1/sessions/trace`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -263,8 +237,6 @@ pub(crate) struct TraceQuery {
 }
 
 /// Refuses logins and ends sessions.
-///
-/// Request of `POST /v1/drain`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -276,8 +248,6 @@ pub(crate) struct Drain {
 }
 
 /// Selects LUNs.
-///
-/// Request of `GET /v1/reservations`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -287,8 +257,6 @@ pub(crate) struct ReservationsQuery {
 }
 
 /// Selects reservation history entries.
-///
-/// Request of `GET /v1/reservations/history`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -302,8 +270,6 @@ pub(crate) struct HistoryQuery {
 }
 
 /// Selects events.
-///
-/// Request of `GET /v1/events`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -318,4 +284,14 @@ pub(crate) struct EventsQuery {
     #[serde(default, deserialize_with = "at_most::<EVENTS_LIMIT_MAX, _, _>")]
     #[cfg_attr(test, schemars(range(max = EVENTS_LIMIT_MAX)))]
     pub limit: Option<usize>,
+}
+
+/// Options of the health check.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct HealthQuery {
+    /// Return HTTP 503 if a LUN is stalled or failed, or if this gateway could not apply its group's
+    /// configuration.
+    pub strict: bool,
 }

@@ -6,20 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Redirect;
 
-/// `GET /health`
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct Health {
-    /// `draining` while logins are refused. Otherwise `degraded` if a LUN is stalled or failed, or if `group`
-    /// is `failed`. Otherwise `ok`.
-    pub status: String,
-    /// Program version.
-    pub version: String,
-}
-
 /// The current redirection of a target.
-///
-/// Response of `POST /v1/targets/redirect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TargetRedirected {
@@ -43,8 +30,6 @@ pub(crate) struct Claim {
 }
 
 /// Removed faults.
-///
-/// Response of `POST /v1/faults/remove`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct FaultsRemoved {
@@ -73,8 +58,6 @@ pub(crate) struct LunChanged {
 }
 
 /// A removed LUN.
-///
-/// Response of `POST /v1/luns/remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct LunRemoved {
@@ -85,8 +68,6 @@ pub(crate) struct LunRemoved {
 }
 
 /// A snapshot that was made.
-///
-/// Response of `POST /v1/luns/snapshot`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["lun", "path", "parent", "children"])))]
 pub(crate) struct Snapshot {
@@ -102,8 +83,6 @@ pub(crate) struct Snapshot {
 }
 
 /// The changes made by a reload.
-///
-/// Response of `POST /v1/reload`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Reloaded {
@@ -133,8 +112,6 @@ pub(crate) struct SessionsEnded {
 }
 
 /// A target that was added or removed.
-///
-/// Response of `POST /v1/targets` and `POST /v1/targets/remove`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["name", "sessions"])))]
 pub(crate) struct TargetChanged {
@@ -145,77 +122,7 @@ pub(crate) struct TargetChanged {
     pub sessions: SessionsEnded,
 }
 
-/// A LUN.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct Lun {
-    /// LUN number.
-    pub number: u16,
-    /// The image.
-    pub path: PathBuf,
-    /// Image format.
-    pub format: String,
-    /// Size in bytes.
-    pub size: u64,
-    /// Logical block size.
-    pub block_size: u32,
-    /// Files in the image chain, including parents.
-    pub chain: usize,
-    /// Whether blocks can be deallocated.
-    pub thin: bool,
-    /// Whether writes are refused.
-    pub read_only: bool,
-    /// Whether the medium is removable.
-    pub removable: bool,
-    /// Whether a medium is loaded.
-    pub medium: bool,
-    /// Whether an initiator holds a reservation.
-    pub reserved: bool,
-    /// Who holds the persistent reservation: an initiator port, or `all registrants`.
-    pub holder: Option<String>,
-    /// The claim on the LUN, if it has a claim record.
-    pub claim: Option<Claim>,
-    /// Number of persistent reservation registrations.
-    pub registrations: usize,
-    /// Progress of a running FORMAT UNIT or SANITIZE, from 0 to 1; null if neither is running.
-    pub erasing: Option<f64>,
-    /// Commands in flight.
-    pub tasks: usize,
-    /// Serial number.
-    pub serial: String,
-    /// NAA designator, in hexadecimal digits.
-    pub naa: String,
-    /// I/O counters since the LUN was added.
-    pub counted: Counted,
-}
-
-/// I/O counters.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct Counted {
-    /// Reads.
-    pub reads: u64,
-    /// Bytes read.
-    pub read_bytes: u64,
-    /// Total duration of reads.
-    pub read_seconds: f64,
-    /// Writes.
-    pub writes: u64,
-    /// Bytes written.
-    pub write_bytes: u64,
-    /// Total duration of writes.
-    pub write_seconds: f64,
-    /// Deallocations.
-    pub unmaps: u64,
-    /// Flushes.
-    pub flushes: u64,
-    /// Operations that failed.
-    pub errors: u64,
-}
-
 /// All sessions.
-///
-/// Response of `GET /v1/sessions`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Sessions {
@@ -267,8 +174,6 @@ pub(crate) struct Session {
 }
 
 /// The PDUs of a session, oldest first.
-///
-/// Response of `GET /v1/sessions/trace`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Trace {
@@ -309,8 +214,6 @@ pub(crate) struct TracedPdu {
 }
 
 /// The result of a drain.
-///
-/// Response of `POST /v1/drain`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Drained {
@@ -321,8 +224,6 @@ pub(crate) struct Drained {
 }
 
 /// Persistent reservations.
-///
-/// Response of `GET /v1/reservations`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Reservations {
@@ -378,8 +279,6 @@ pub(crate) struct Registration {
 }
 
 /// A LUN's reservation changes, oldest first.
-///
-/// Response of `GET /v1/reservations/history`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct History {
@@ -423,8 +322,6 @@ pub(crate) struct HistoryEntry {
 }
 
 /// Recent events, oldest first.
-///
-/// Response of `GET /v1/events`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Events {

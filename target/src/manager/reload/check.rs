@@ -86,18 +86,19 @@ impl Manager {
         let context = Context { state: state.clone(), server: self.server.clone() };
         let looking = tasks::spawn_blocking(move || {
             let reopened = open.iter().map(|(lun, image)| online::may_reopen(lun, &parents, &image.image()));
-            let mut wrong: Vec<String> = reopened.filter_map(Result::err).map(String::from).collect();
+            let mut wrong: Vec<String> =
+                reopened.filter_map(Result::err).map(|error| error.to_string()).collect();
             wrong.extend(
                 closed.iter().filter_map(|(_, image)| Some(admit_again(image, &state).err()?.to_string())),
             );
             for (lun, image) in in_place {
                 match online::may_set_read_only(&lun, &context, &parents, image.read_only) {
                     Ok(_) => open.push((lun, image)),
-                    Err(error) => wrong.push(error.into()),
+                    Err(error) => wrong.push(error.to_string()),
                 }
             }
             let written = open.iter().map(|(lun, image)| may_write(lun, image, (&state, &parents), &served));
-            wrong.extend(written.filter_map(Result::err).map(String::from));
+            wrong.extend(written.filter_map(Result::err).map(|error| error.to_string()));
             let others = taken.iter().filter(|(named, wanted)| !matches_settings(&named.lun, wanted));
             wrong.extend(others.map(|(named, _)| {
                 format!(

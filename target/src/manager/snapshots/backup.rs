@@ -31,7 +31,7 @@ use crate::volume::backup::{config, freeze};
 
 use crate::volume::change::names::{check_unmodified, stale_name};
 use crate::volume::change::snapshots::replace;
-use crate::volume::lun::{LunImage, gateway_of};
+use crate::volume::lun::LunImage;
 use crate::volume::open::recovery::settle;
 use crate::volume::parallel::parallel_map;
 
@@ -141,8 +141,9 @@ impl Manager {
         let disks = describe(&units, &self.server)?;
         let spec =
             restorable(&self.inventory, self.configuration.current(), &luns, &units, &disks, &selection)?;
-        let config = config::save(&spec).map_err(ApiError::conflict)?;
-        let tag = random_tag().map_err(|error| ApiError::failed(error.to_string()))?;
+        let config = config::save(&spec)
+            .map_err(|error| ApiError::conflict(format!("the configuration cannot be saved: {error}")))?;
+        let tag = random_tag().map_err(ApiError::failed)?;
         let (name, created) = (backup_prefix(&request.series) + &tag, HostEnvironment.unix_time());
         let luns = freeze_units(&self.maintenance, &units, &name, created).await.and_then(|()| {
             let all = units.iter().zip(disks);
@@ -200,7 +201,7 @@ impl Manager {
 fn method(inventory: &Inventory, parents: &Arc<ParentFolders>, named: &Named) -> Result<Method, String> {
     let LunImage { spec, format, file } = named.lun.image().clone();
     let health = inventory.health_of(named).map_err(|refusal| refusal.reason)?.report();
-    if gateway_of(&named.lun).is_some() {
+    if named.lun.is_rbd() {
         return Err("it is an RBD image, which is backed up in Ceph".into());
     }
     if health.state >= State::Stalled {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::os::unix::fs::MetadataExt;
+
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 
@@ -26,11 +26,11 @@ use crate::volume::change::snapshots::tree::Tree;
 use crate::volume::change::snapshots::{Volume, delete, replace};
 use crate::volume::create::child;
 use crate::volume::error::VolumeError;
-use crate::volume::lun::{LunImage, PreparedLun, gateway_of};
+use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::open::recovery::settle;
 use crate::volume::parallel::parallel_map;
 use crate::volume::rules::dependents::Dependents;
-use crate::volume::space;
+use crate::volume::{host, space};
 
 /// A LUN that can have snapshots.
 pub(super) struct Member {
@@ -48,16 +48,14 @@ impl Deref for Member {
 
 impl Member {
     pub(super) fn load(named: Named, parents: &ParentFolders) -> Result<Self, ApiError> {
-        Ok(Self { volume: Volume::load(&named.lun, parents).map_err(ApiError::conflict)?, named })
+        Ok(Self { volume: Volume::load(&named.lun, parents)?, named })
     }
 
     /// Checks that a writable LUN can have snapshots.
     fn check(named: &Named) -> Result<(), ApiError> {
         let LunImage { spec, format, file } = named.lun.image().clone();
         let reason = match file {
-            _ if gateway_of(&named.lun).is_some() => {
-                "is an RBD image, for which there is `lun snapshot`".into()
-            }
+            _ if named.lun.is_rbd() => "is an RBD image, for which there is `lun snapshot`".into(),
             _ if format == DiskFormat::Nbd => "is an NBD export".into(),
             _ if format.builtin().is_none() => format!("is a {format} image that QEMU writes"),
             None => "is closed".into(),
@@ -146,9 +144,9 @@ impl Group {
 
     /// Builds a `Group` with this LUN as its only member. The LUN's image must be a writable file.
     pub(super) fn alone(named: Named, parents: &ParentFolders) -> Result<Self, ApiError> {
-        let (image, _) = online::writable(&named.lun).map_err(ApiError::conflict)?;
+        let (image, _) = online::writable(&named.lun)?;
         // A transaction would leave a catalog next to a device node.
-        new_file::place_of(&image.spec.path).map_err(|error| ApiError::conflict(error.to_string()))?;
+        new_file::place_of(&image.spec.path).map_err(ApiError::conflict)?;
         settle(&image.spec.path)?;
         let target = named.target.clone();
         let members = vec![Member::load(named, parents)?];
@@ -230,7 +228,7 @@ impl Group {
             }
             let file = |(member, _): (&Member, _)| {
                 let path = file_of(&member.image, name);
-                let disk_usage = path.metadata().map_or(0, |found| found.blocks().saturating_mul(512));
+                let disk_usage = host::disk_usage(&path).unwrap_or(0);
                 SnapshotFile { number: member.named.number, path, disk_usage }
             };
             let progress = changes.progress(&Job::Merge(self.target.clone(), name.clone()));
@@ -285,7 +283,7 @@ impl Group {
             let snapshot = name.map(|name| file_of(&member.image, name));
             work.push(move |lun: &PreparedLun, parents: &Arc<ParentFolders>, participant| {
                 replace::revert(lun, parents, participant, snapshot, || {
-                    server.end_claims(&target, number).map_err(VolumeError::Reported)
+                    server.end_claims(&target, number).map_err(|error| VolumeError::Claims(error.into()))
                 })
             });
         }
@@ -362,8 +360,8 @@ async fn transact_boxed(
     if !matches!(action, Action::Create { .. }) {
         space::use_reserves(&volumes.iter().map(|volume| &*volume.image).collect::<Vec<_>>());
     }
-    let transaction = Transaction::new(volumes.first().copied(), volumes.len() + copies.len())
-        .map_err(|error| ApiError::failed(error.to_string()))?;
+    let transaction =
+        Transaction::new(volumes.first().copied(), volumes.len() + copies.len()).map_err(ApiError::failed)?;
     let run = |named, work| take_part(maintenance, named, change, event, work);
     let mut failures = match transaction.prepare(&volumes, &action) {
         Ok(participants) => {

@@ -24,7 +24,7 @@ impl Manager {
         let wait = Duration::from_secs(asked.wait.unwrap_or(0).min(EVENTS_WAIT_MAX));
         let after = asked.after.unwrap_or(0);
         let traced = self.server.trace(Tsih(asked.session), after, wait).await;
-        let traced = traced.map_err(|error| ApiError::conflict(error.to_string()))?;
+        let traced = traced.map_err(ApiError::conflict)?;
         let traced =
             traced.ok_or_else(|| ApiError::absent(format!("there is no session {}", asked.session)))?;
         let mut last = traced.last;

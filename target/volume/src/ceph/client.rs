@@ -244,6 +244,14 @@ impl Client {
         self.io.xattrs(object).map_err(|errno| self.failed(errno, "read", object))
     }
 
+    /// As [`Self::xattrs`], but a missing object has no attributes.
+    pub(crate) fn xattrs_or_empty(&self, object: &str) -> Result<BTreeMap<String, Vec<u8>>> {
+        match self.xattrs(object) {
+            Err(error) if error.is_not_found() => Ok(BTreeMap::new()),
+            attributes => attributes,
+        }
+    }
+
     /// Sets an extended attribute, creating the object if it does not exist.
     pub(crate) fn set_xattr(&self, object: &str, name: &str, value: &[u8]) -> Result<()> {
         self.io

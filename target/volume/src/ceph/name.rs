@@ -26,11 +26,19 @@ impl fmt::Display for ImageName {
     }
 }
 
-impl FromStr for ImageName {
-    type Err = String;
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidImageName {
+    #[error("{0:?} is not of the form rbd:POOL/IMAGE or rbd:POOL/NAMESPACE/IMAGE")]
+    Syntax(String),
+    #[error("{0:?} names a snapshot; make an image of it with `rbd clone`")]
+    Snapshot(String),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let malformed = || format!("{text:?} is not of the form rbd:POOL/IMAGE or rbd:POOL/NAMESPACE/IMAGE");
+impl FromStr for ImageName {
+    type Err = InvalidImageName;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let malformed = || InvalidImageName::Syntax(text.into());
         let parts: Vec<_> = text.strip_prefix(Self::PREFIX).ok_or_else(malformed)?.split('/').collect();
         if parts.iter().any(|part| part.is_empty() || part.contains(char::is_control)) {
             return Err(malformed());
@@ -41,7 +49,7 @@ impl FromStr for ImageName {
             _ => return Err(malformed()),
         };
         if image.contains('@') {
-            return Err(format!("{text:?} names a snapshot; make an image of it with `rbd clone`"));
+            return Err(InvalidImageName::Snapshot(text.into()));
         }
         Ok(Self { pool: pool.into(), namespace: namespace.map(Into::into), image: image.into() })
     }

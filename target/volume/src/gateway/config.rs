@@ -104,18 +104,18 @@ impl LunConfig {
     }
 }
 
-/// Checks a gateway name.
-pub(crate) fn check_name(name: &str) -> Result<(), String> {
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a gateway name has 1 to {NAME_LEN_MAX} letters, digits and `-_.`, and starts with a letter or digit"
+)]
+pub(crate) struct InvalidName;
+
+pub(crate) fn check_name(name: &str) -> Result<(), InvalidName> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    if name.starts_with(|c: char| c.is_ascii_alphanumeric())
+    let is_valid = name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.len() <= NAME_LEN_MAX
-        && name.chars().all(allowed)
-    {
-        return Ok(());
-    }
-    Err(format!(
-        "a gateway name has 1 to {NAME_LEN_MAX} letters, digits and `-_.`, and starts with a letter or digit"
-    ))
+        && name.chars().all(allowed);
+    if is_valid { Ok(()) } else { Err(InvalidName) }
 }
 
 /// The portal group tag and ALUA group of a gateway. Stored registrations contain the tag, so its derivation

@@ -15,13 +15,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::error::CephCause;
+use super::error::{CephCause, Result, refused};
 use super::join::running;
 use super::{GatewayError, GatewayLun, LunConfig, numbers, recovery};
 use crate::ceph::{Client, ClientConfig, ImageName};
 use crate::store::record::{self, Fault};
-
-type Result<T> = std::result::Result<T, GatewayError>;
 
 /// Maximum size of the configuration object, enough for tens of thousands of LUNs.
 const LEN_MAX: usize = 8 << 20;
@@ -108,10 +106,6 @@ pub struct GroupStore {
     name: ImageName,
 }
 
-fn refused(reason: impl ToString) -> GatewayError {
-    GatewayError::Refused(reason.to_string())
-}
-
 /// The error for a previously configured group whose RADOS objects are missing.
 pub fn lost() -> GatewayError {
     refused("the group's objects are lost; replace them with `lunkeep-target group restore FILE`")
@@ -137,10 +131,7 @@ impl GroupStore {
     /// The version number recorded in the marker object `lunkeep.founded.NAME`, or 0 for a new group. It is
     /// never more than one version behind the configuration.
     fn marked_version(&self) -> Result<u64> {
-        match self.client.xattrs(&self.marker()) {
-            Err(error) if error.is_not_found() => Ok(0),
-            attributes => Ok(number_in(&attributes?, VERSION).unwrap_or(0)),
-        }
+        Ok(number_in(&self.client.xattrs_or_empty(&self.marker())?, VERSION).unwrap_or(0))
     }
 
     fn key_prefix(&self) -> String {
@@ -291,10 +282,7 @@ impl GroupStore {
 
     /// Reads the current configuration version and each gateway's progress report.
     pub fn poll(&self) -> Result<(Head, BTreeMap<String, Report>)> {
-        let attributes = match self.client.xattrs(&self.object()) {
-            Err(error) if error.is_not_found() => BTreeMap::new(),
-            attributes => attributes?,
-        };
+        let attributes = self.client.xattrs_or_empty(&self.object())?;
         let version = number_in(&attributes, VERSION).unwrap_or(0);
         let head = Head { version, id: number_in(&attributes, ID).unwrap_or(version) };
         let report = |(name, json): (&String, &Vec<u8>)| {
@@ -327,10 +315,7 @@ impl GroupStore {
             let version = name.strip_prefix(LUNS_PREFIX)?.split('.').next()?.parse().ok()?;
             Some(((version, name), serde_json::from_slice(&json).ok()?))
         };
-        match self.client.xattrs(&self.marker()) {
-            Err(error) if error.is_not_found() => Ok(BTreeMap::new()),
-            attributes => Ok(attributes?.into_iter().filter_map(list).collect()),
-        }
+        Ok(self.client.xattrs_or_empty(&self.marker())?.into_iter().filter_map(list).collect())
     }
 
     /// Removes the `LunList` stored in `attribute`. Errors are ignored, because a leftover list only causes
@@ -388,7 +373,7 @@ impl GatewayLun {
         }
         let outsider = |name: &str| {
             refused(format!(
-                "gateway {name} does not follow the group's configuration; unless it is still starting, upgrade it and set the same `group` first"
+                "gateway {name} does not follow the group's configuration; unless it is still starting, set the same `group` first"
             ))
         };
         if let Some(name) = running(&link.object, &state, |name| !members.contains(name))? {

@@ -36,8 +36,8 @@ pub struct Binding {
     pub(crate) image: PathBuf,
     pub(crate) naa: Naa,
     pub(crate) block_len: u32,
-    /// Whether this entry is ignored at startup, so that a restart can reassign the LUN number, as in Lunkeep
-    /// 0.1.1. Set if the gateway that stored the entry never redirects logins.
+    /// Whether this entry is ignored at startup, so that a restart can reassign the LUN number. Set if
+    /// the gateway that stored the entry never redirects logins.
     pub(crate) until_restart: bool,
 }
 

@@ -160,10 +160,8 @@ fn synchronize(
     cache: &mut Option<(Option<u64>, Stored)>,
     entries: &mut Stored,
 ) -> Result<()> {
-    let version = match client.xattrs(object) {
-        Err(error) if error.is_not_found() => None,
-        found => found?.get("version").and_then(|text| str::from_utf8(text).ok()?.parse().ok()),
-    };
+    let attributes = client.xattrs_or_empty(object)?;
+    let version = attributes.get("version").and_then(|text| str::from_utf8(text).ok()?.parse().ok());
     let (_, copy) = match cache {
         Some(cached) if cached.0 == version => cached,
         _ => cache.insert((version, load(client, object)?)),

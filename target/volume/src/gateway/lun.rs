@@ -7,7 +7,7 @@ use std::time::Duration;
 use lunkeep_common::name::PortalGroupTag;
 
 use super::config::LunConfig;
-use super::error::{GatewayError, Result};
+use super::error::{GatewayError, MaintenanceError, Result};
 use super::gate::Gate;
 use super::link::StateObject;
 use super::metadata::Metadata;
@@ -228,21 +228,20 @@ impl GatewayLun {
         &self,
         change: impl FnMut(&mut State) -> Result<()> + Send + 'static,
         done: impl Fn(&State) -> bool,
-    ) -> std::result::Result<Arc<State>, String> {
-        let changed =
-            self.shared.link().and_then(|link| bounded(CHANGE_TIMEOUT, move || link.update(change)));
-        let version = changed.map_err(|error| error.to_string())?.version;
+    ) -> std::result::Result<Arc<State>, MaintenanceError> {
+        let link = self.shared.link()?;
+        let version = bounded(CHANGE_TIMEOUT, move || link.update(change))?.version;
         self.shared.coordinator.wake();
         let mut finished = None;
         wait_until(CHANGE_TIMEOUT, || {
             finished = Some(self.shared.state()).filter(|it| it.version >= version && done(it));
             finished.is_some()
         });
-        finished.ok_or_else(|| "the LUN has not moved yet; see the logs of the gateways".into())
+        finished.ok_or(MaintenanceError::NotMoved)
     }
 
     /// Makes `gateway` the LUN's owner. It stays the owner for as long as initiators can reach it.
-    pub fn move_to(&self, gateway: &str) -> std::result::Result<(), String> {
+    pub fn move_to(&self, gateway: &str) -> std::result::Result<(), MaintenanceError> {
         let name = gateway.to_owned();
         let change = move |state: &mut State| state.request_move(&name);
         // Also stop waiting if the move request is cleared, as happens when `gateway` fails to open the
@@ -251,7 +250,7 @@ impl GatewayLun {
             |state: &State| state.active().is_some_and(|it| it == gateway || !state.move_requested);
         match self.request(change, has_ended)?.active() {
             Some(owner) if owner != gateway => {
-                Err(format!("gateway {gateway} did not take the LUN, which is on {owner}; see its log"))
+                Err(MaintenanceError::NotTaken { wanted: gateway.into(), owner: owner.into() })
             }
             _ => Ok(()),
         }
@@ -259,7 +258,7 @@ impl GatewayLun {
 
     /// If `drained` is true, moves the LUN off `gateway` and keeps it off. Otherwise allows `gateway` to own
     /// the LUN again.
-    pub fn drain(&self, gateway: &str, drained: bool) -> std::result::Result<(), String> {
+    pub fn drain(&self, gateway: &str, drained: bool) -> std::result::Result<(), MaintenanceError> {
         let name = gateway.to_owned();
         let change = move |state: &mut State| state.set_drained(&name, drained);
         self.request(change, |state| !drained || state.active().is_some_and(|owner| owner != gateway))
@@ -270,12 +269,10 @@ impl GatewayLun {
     pub(crate) fn with_image<T>(
         &self,
         work: impl FnOnce(&Image) -> std::result::Result<T, CephError>,
-    ) -> std::result::Result<T, String> {
-        let (open, _token) = self.shared.gate.enter().ok_or_else(|| match self.status().owner {
-            Some(owner) => format!("gateway {owner} has just taken the LUN; try again"),
-            None => "no gateway serves the LUN at the moment".into(),
-        })?;
-        work(&open.image).map_err(|error| error.to_string())
+    ) -> std::result::Result<T, MaintenanceError> {
+        let not_owner = || self.status().owner.map_or(MaintenanceError::NoOwner, MaintenanceError::TakenBy);
+        let (open, _token) = self.shared.gate.enter().ok_or_else(not_owner)?;
+        Ok(work(&open.image)?)
     }
 
     /// Moves the LUN to another gateway, if one can take it, before this server stops. This call blocks.
@@ -337,10 +334,6 @@ impl Ownership for GatewayLun {
             tasks::spawn_blocking(wait).await.ok()?
         };
         Some(Box::pin(async move { lost.run_until_cancelled(confirmed).await.flatten().is_some() }))
-    }
-
-    fn as_any(&self) -> Option<&dyn std::any::Any> {
-        Some(self)
     }
 
     fn owner_portals(&self, own: PortalGroupTag) -> Option<Vec<String>> {

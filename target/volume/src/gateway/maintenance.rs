@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use super::recovery::Mark;
 use super::state::State;
-use super::{GatewayError, GatewayLun, recovery};
+use super::{GatewayError, GatewayLun, MaintenanceError, recovery};
 use crate::ceph::{CephError, Client, Image};
 use crate::device::AccessState;
 
@@ -19,20 +19,21 @@ impl GatewayLun {
     ///
     /// A standby opens the image as the `rbd` tool would, with a client of its own, and librbd passes the
     /// operation to the holder of the exclusive lock.
-    pub fn maintain<T>(&self, work: impl FnOnce(&Image) -> Result<T, CephError>) -> Result<T, String> {
+    pub fn maintain<T>(
+        &self,
+        work: impl FnOnce(&Image) -> Result<T, CephError>,
+    ) -> Result<T, MaintenanceError> {
         let status = self.status();
         if status.access == AccessState::Active || status.owner.is_none() {
             return self.with_image(work);
         }
         let (config, block_len) = (&self.shared.config, self.shared.state().block_len);
-        let client = Client::connect(&config.client, &config.image);
-        let image =
-            client.and_then(|client| client.attach_image(&self.shared.image_id, block_len, config.read_only));
-        image.and_then(|image| work(&image)).map_err(|error| error.to_string())
+        let client = Client::connect(&config.client, &config.image)?;
+        Ok(work(&client.attach_image(&self.shared.image_id, block_len, config.read_only)?)?)
     }
 
     /// Makes this gateway the LUN's owner, since only the owner can [revert](Self::revert). This call blocks.
-    pub fn take_over(&self) -> Result<(), String> {
+    pub fn take_over(&self) -> Result<(), MaintenanceError> {
         if self.status().access == AccessState::Active {
             Ok(())
         } else {
@@ -43,15 +44,16 @@ impl GatewayLun {
     /// As [`Self::maintain`], for a resize or a new snapshot. Fails on a standby if the image lacks the
     /// feature `exclusive-lock`: librbd would not forward the operation to the owner, so nothing would
     /// serialize it.
-    pub fn modify<T>(&self, work: impl FnOnce(&Image) -> Result<T, CephError>) -> Result<T, String> {
+    pub fn modify<T>(
+        &self,
+        work: impl FnOnce(&Image) -> Result<T, CephError>,
+    ) -> Result<T, MaintenanceError> {
         let status = self.status();
         let Some(owner) = status.owner.filter(|_| status.access != AccessState::Active) else {
             return self.with_image(work);
         };
         let done = self.maintain(|image| image.has_exclusive_lock().then(|| work(image)).transpose())?;
-        done.ok_or_else(|| {
-            format!("the image lacks the feature exclusive-lock; use its owner, gateway {owner}")
-        })
+        done.ok_or(MaintenanceError::NoExclusiveLock(owner))
     }
 
     /// The address of this gateway's RADOS client. It changes each time the gateway rejoins after an
@@ -61,20 +63,20 @@ impl GatewayLun {
     }
 
     /// Deletes the snapshot `name`, and returns whether it existed. This call blocks.
-    pub fn remove_snapshot(&self, name: &str) -> Result<bool, String> {
-        let link = self.shared.link().map_err(|error| error.to_string())?;
+    pub fn remove_snapshot(&self, name: &str) -> Result<bool, MaintenanceError> {
+        let link = self.shared.link()?;
         let (client, image_id) = (&link.object.client, &self.shared.image_id);
-        let Some(id) = self.snapshot_id(client, name).map_err(|error| error.to_string())? else {
+        let Some(id) = self.snapshot_id(client, name)? else {
             return Ok(false);
         };
         let begun = Mark::Deleting(id).set(client, image_id);
         let removed = match begun.and_then(|()| recovery::reverting(client, image_id)) {
-            Ok(Some(other)) if other == name => Err(format!("the revert to snapshot {name} has not ended")),
+            Ok(Some(other)) if other == name => Err(MaintenanceError::Reverting(other)),
             Ok(_) => self
                 .unprotect(client, id, name)
-                .map_err(|error| error.to_string())
+                .map_err(MaintenanceError::from)
                 .and_then(|()| self.maintain(|image| image.remove_snapshot(name))),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         };
         Mark::Deleting(id).clear(client, image_id);
         removed.map(|()| true)
@@ -168,17 +170,17 @@ impl GatewayLun {
     ///
     /// A rollback is not atomic. So it is recorded in the shared state, and no gateway does I/O until a
     /// rollback has completed. `instance` is the value of [`Self::instance`] when the command began.
-    pub fn revert(&self, snapshot: &str, instance: Option<String>) -> Result<(), String> {
+    pub fn revert(&self, snapshot: &str, instance: Option<String>) -> Result<(), MaintenanceError> {
         let gate = &self.shared.gate;
-        let (open, _token) = gate.enter().ok_or("another gateway has just taken the LUN; try again")?;
+        let (open, _token) = gate.enter().ok_or(MaintenanceError::Taken)?;
         let client = &open.link.object.client;
         // Refuse if this gateway was evicted after the command began, because the user may have repeated the
         // revert through another gateway in the meantime.
         if instance != Some(client.address()) {
-            return Err("this gateway was evicted after the command began; the LUN was not reverted".into());
+            return Err(MaintenanceError::Evicted);
         }
-        let id = self.hold_snapshot(client, snapshot).map_err(|error| error.to_string())?;
-        let id = id.ok_or_else(|| format!("snapshot {snapshot} is being deleted"))?;
+        let id = self.hold_snapshot(client, snapshot)?;
+        let id = id.ok_or_else(|| MaintenanceError::Deleting(snapshot.into()))?;
         let record = |snapshot: Option<&str>| {
             let change = |state: &mut State| {
                 state.reverting = snapshot.map(str::to_owned);
@@ -204,12 +206,8 @@ impl GatewayLun {
         self.shared.coordinator.wake();
         match reverted {
             Ok(true) => Ok(()),
-            Ok(false) => Err(format!(
-                "snapshot {snapshot} was removed meanwhile; the LUN refuses I/O until you revert to another"
-            )),
-            Err(error) => {
-                Err(format!("{error}; repeat the command if `ctl status` says that the revert has not ended"))
-            }
+            Ok(false) => Err(MaintenanceError::Removed(snapshot.into())),
+            Err(error) => Err(MaintenanceError::Unfinished(error)),
         }
     }
 }

@@ -42,5 +42,6 @@ mod state;
 mod sync;
 
 pub(crate) use config::{LunConfig, check_name, portal_group};
-pub use error::GatewayError;
+pub use error::{GatewayError, MaintenanceError};
 pub use lun::{GatewayLun, LunStatus};
+pub use sync::bounded;

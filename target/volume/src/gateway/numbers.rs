@@ -30,12 +30,9 @@ fn key_of(object: &StateObject) -> ImageName {
 }
 
 /// Reads the images listed under LUN `number` in the client's namespace. The attributes are named
-/// `NUMBER.GATEWAY`, or `NUMBER` for release 0.1.1, and have the value `IMAGE-ID IMAGE`.
+/// `NUMBER.GATEWAY`, or `NUMBER` for the image that was served last, and have the value `IMAGE-ID IMAGE`.
 pub(super) fn entries(client: &Client, target: &IscsiName, number: u16) -> Result<Entries> {
-    let attributes = match client.xattrs(&object_name(target)) {
-        Err(error) if error.is_not_found() => BTreeMap::new(),
-        attributes => attributes?,
-    };
+    let attributes = client.xattrs_or_empty(&object_name(target))?;
     let number = number.to_string();
     let values = attributes.iter().filter(|(name, _)| name.split('.').next() == Some(&number));
     let entry = |(_, value): (_, &Vec<u8>)| {
@@ -56,10 +53,7 @@ pub(super) fn luns_of(client: &Client, targets: BTreeSet<String>) -> Result<Vec<
                 let (_, image) = str::from_utf8(&value).ok()?.split_once(' ')?;
                 Some((target.clone(), name.split('.').next()?.parse().ok()?, image.to_owned()))
             };
-            match place.xattrs(&object_name(target)) {
-                Err(error) if error.is_not_found() => {}
-                attributes => luns.extend(attributes?.into_iter().filter_map(lun)),
-            }
+            luns.extend(place.xattrs_or_empty(&object_name(target))?.into_iter().filter_map(lun));
         }
         Ok(luns)
     };
@@ -125,10 +119,7 @@ pub(super) fn check(
 /// image that currently has the configured name, if any.
 pub(super) fn check_name(client: &Client, config: &LunConfig, id: Option<&str>) -> Result<()> {
     let object = object_name(&config.target);
-    let mut attributes = match client.xattrs(&object) {
-        Err(error) if error.is_not_found() => return Ok(()),
-        attributes => attributes?,
-    };
+    let mut attributes = client.xattrs_or_empty(&object)?;
     let last = attributes.remove(&config.number.to_string()).and_then(|entry| String::from_utf8(entry).ok());
     let Some((last_id, name)) = last.as_ref().and_then(|entry| entry.split_once(' ')) else { return Ok(()) };
     let is_renamed = config.gateway.is_some() && name == config.image.to_string() && Some(last_id) != id;
@@ -148,12 +139,9 @@ pub(super) fn check_name(client: &Client, config: &LunConfig, id: Option<&str>) 
 /// was no such number.
 pub(super) fn forget_name(client: &Client, target: &IscsiName, name: &ImageName) -> Result<bool> {
     let object = object_name(target);
-    let mut attributes = match client.xattrs(&object) {
-        Err(error) if error.is_not_found() => return Ok(false),
-        attributes => attributes?,
-    };
+    let mut attributes = client.xattrs_or_empty(&object)?;
     attributes.retain(|key, entry| !key.contains('.') && entry.ends_with(format!(" {name}").as_bytes()));
-    // Clear each entry by writing an empty value, which release 0.1.1 also treats as missing.
+    // An empty value counts as missing.
     attributes.keys().try_for_each(|number| client.set_xattr(&object, number, &[]))?;
     Ok(!attributes.is_empty())
 }

@@ -12,6 +12,7 @@ use lunkeep_common::scsi::persistent::Key;
 use serde::{Deserialize, Serialize};
 
 use super::config::GROUP;
+use super::error::{Result, refused};
 use super::history::History;
 use super::join::running;
 use super::link::{Link, StateObject};
@@ -24,8 +25,6 @@ use crate::ceph::{Client, ClientConfig, ImageName, Presence};
 use crate::device::reservation::Record;
 use crate::device::{Nexus, RemoteChange, ReservationEvent};
 use crate::store::record::{self, Fault};
-
-type Result<T> = std::result::Result<T, GatewayError>;
 
 const STATE_PREFIX: &str = "lunkeep.lun.";
 const CLAIMS_PREFIX: &str = "lunkeep.claims.";
@@ -44,10 +43,6 @@ struct Export {
 impl record::Record for Export {
     const KIND: &'static str = "gateway export";
     const VERSION: u32 = 1;
-}
-
-fn refused(reason: impl ToString) -> GatewayError {
-    GatewayError::Refused(reason.to_string())
 }
 
 /// Fails if an unfinished revert has left the image a mix of a snapshot and later data. Succeeds if the LUN

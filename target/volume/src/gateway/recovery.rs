@@ -73,10 +73,7 @@ impl Mark<'_> {
 }
 
 fn attributes(client: &Client, image_id: &str) -> Result<BTreeMap<String, Vec<u8>>> {
-    match client.xattrs(&claims_object(image_id)) {
-        Err(error) if error.is_not_found() => Ok(BTreeMap::new()),
-        attributes => Ok(attributes?),
-    }
+    Ok(client.xattrs_or_empty(&claims_object(image_id))?)
 }
 
 fn text(attributes: &BTreeMap<String, Vec<u8>>, name: &str) -> Option<String> {

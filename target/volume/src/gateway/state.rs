@@ -1,6 +1,7 @@
 //! The LUN's data in the state that gateways share in Ceph: identity, settings, reservations and parameters.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::sync::Arc;
 
 use lunkeep_common::scsi::Asc;
@@ -38,13 +39,11 @@ pub(super) struct Lun {
     /// The value of `aborts` just after the last reset.
     #[serde(default)]
     pub(super) last_reset: u64,
-    /// The snapshot that an unfinished revert is restoring. Lunkeep 0.1.1 refuses to load the state if this
-    /// field is present, which keeps that release from serving the partly reverted image.
+    /// The snapshot that an unfinished revert is restoring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) reverting: Option<String>,
     /// If set, only gateways in the named group may serve the LUN, since other gateways would not learn when
-    /// the group revokes an initiator's access. Lunkeep 0.1.1 refuses to load the state if this field is
-    /// present.
+    /// the group revokes an initiator's access.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) group: Option<String>,
     #[serde(flatten)]
@@ -152,7 +151,7 @@ impl Lun {
 
     /// Merges all reservation changes after `sequence` into a single change, which carries their combined
     /// side effects and the current reservation record.
-    pub(super) fn changes_after(&self, sequence: u64) -> Result<RemoteChange, String> {
+    pub(super) fn changes_after(&self, sequence: u64) -> Result<RemoteChange, Box<dyn Error>> {
         let last = self.changes.last().ok_or("it lacks the last reservation change")?;
         let (mut removed, mut attentions, mut abort) = (Vec::new(), Vec::new(), Vec::new());
         for change in self.changes.iter().filter(|change| change.sequence > sequence) {

@@ -13,7 +13,7 @@ pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<
 }
 
 /// Runs `work` with a timeout, on a thread that is detached if Ceph hangs.
-pub(super) fn bounded<T: Send + 'static>(
+pub fn bounded<T: Send + 'static>(
     limit: Duration,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {

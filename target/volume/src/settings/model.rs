@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use lunkeep_common::login::chap::ChapAlgorithm;
 use lunkeep_common::name::IscsiName;
 
-use super::access::AccessRules;
+use super::access::{AccessRules, credentials};
 use super::ceph::{self, CephSpec};
 use super::control_socket;
 use super::error::SettingError;
@@ -23,7 +23,6 @@ use crate::gateway;
 use crate::iscsi::single_path::NamePattern;
 use crate::limits::MEMORY_BUDGET_DEFAULT;
 use crate::server::config::{IoConfig, PortalConfig, PortalGroups, Redirect, Settings};
-use crate::settings::access::AccessLists as _;
 use crate::store::StateLocation;
 use crate::topology::access::Selector;
 use crate::topology::sources::Sources;
@@ -163,7 +162,7 @@ impl ServeSpec {
 
     /// The CHAP credentials of all targets and of discovery.
     pub fn credentials(&self) -> impl Iterator<Item = &Credential> {
-        self.targets.iter().flat_map(|target| target.access.credentials()).chain(self.discovery.credentials())
+        self.targets.iter().flat_map(|target| credentials(&target.access)).chain(self.discovery.credentials())
     }
 
     /// The access rules for discovery sessions. Only their networks and authentication apply.
@@ -293,7 +292,7 @@ pub struct TargetSpec {
 impl TargetSpec {
     /// Warnings about its name, its secrets and the names in its access list.
     pub fn notes(&self) -> impl Iterator<Item = String> {
-        let secrets = self.access.credentials().filter_map(Credential::note);
+        let secrets = credentials(&self.access).filter_map(Credential::note);
         let selectors = self.access.entries.keys().filter_map(Selector::note);
         self.name.as_ref().and_then(name::note).into_iter().chain(secrets).chain(selectors)
     }

@@ -1,6 +1,5 @@
-//! The values that settings are made of: addresses, credentials, access lists and image options.
+//! The values that settings are made of: addresses, credentials and image options.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -15,7 +14,7 @@ use zeroize::Zeroizing;
 use super::error::SettingError;
 use crate::image::{Allocation, DiskFormat};
 use crate::limits::{CHAP_SECRET_LEN_MAX, SERIAL_LEN_MAX};
-pub use crate::server::config::{Announce, PortalConfig, PortalConfig as PortalSpec};
+use crate::server::config::{Announce, PortalConfig};
 
 /// The port that IANA assigned to iSCSI targets; above 1024, so no privilege is needed.
 pub const DEFAULT_PORT: u16 = 3260;
@@ -192,10 +191,6 @@ impl Credential {
         Ok(Self { name: key_value("a CHAP user name", name)?, secret })
     }
 
-    pub fn check_name(name: &str) -> Result<(), SettingError> {
-        key_value("a CHAP user name", name).map(drop)
-    }
-
     /// A warning if the secret is short.
     pub fn note(&self) -> Option<String> {
         (self.secret.bytes.len() < CHAP_SECRET_LEN_MIN).then(|| {
@@ -269,24 +264,6 @@ impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(..)")
     }
-}
-
-/// Which initiators may log in to a target.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Access {
-    /// Every initiator, and each sees every LUN.
-    Everyone,
-    /// Only the listed initiators, each with its own view of the LUNs.
-    Only(BTreeMap<IscsiName, LunView>),
-}
-
-/// What one initiator sees of a target's LUNs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LunView {
-    /// All LUNs, without renumbering.
-    All,
-    /// Only some: maps the number that the initiator sees to the target's LUN.
-    Map(BTreeMap<u16, u16>),
 }
 
 /// A unit serial number: 1 to [`SERIAL_LEN_MAX`] printable ASCII characters, no space at an end.

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use lunkeep_common::config::size;
 use lunkeep_common::name::{IscsiName, NameError};
@@ -10,14 +11,16 @@ use lunkeep_common::text::escape;
 
 use super::images::ImageError;
 use super::rules::dependents::DependentsError;
-use super::rules::refusal::Refusal;
+use super::rules::refusal::{Cause, Refusal};
 use crate::backend::ExchangeError;
 use crate::backend::file::HostFileError;
-use crate::image::{DiskError, DiskFormat, Format, OpenError};
+use crate::backend::file::host_parents::ParentFolderError;
+use crate::image::{CopyError, DiskError, DiskFormat, Format, OpenError};
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::settings::control_socket::ControlError;
 use crate::settings::spec::LunAddress;
 use crate::store::lun_state::LunStateError;
+use crate::store::snapshots::Unfinished;
 use crate::store::{StoreError, TooManyPorts};
 
 /// Why data written to a LUN may be missing when its image is reopened.
@@ -45,7 +48,7 @@ pub enum PrepareError {
     Image(#[from] ImageError),
     /// A directory for parents of differencing disks is invalid.
     #[error("invalid directory for parent images: {0}")]
-    ParentFolder(String),
+    ParentFolder(ParentFolderError),
     /// A LUN's persistent state cannot be read or written.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -58,22 +61,13 @@ pub enum PrepareError {
          targets, give it once and write `same_as = \"TARGET/NUMBER\"` in the other targets",
         path.display()
     )]
-    SameImage {
-        /// The image.
-        path: PathBuf,
-        /// The first LUN.
-        first: String,
-        /// The second LUN.
-        second: String,
-    },
+    SameImage { path: PathBuf, first: String, second: String },
     /// Two LUNs have the same serial number or NAA designator.
     #[error(
         "{first} and {second} have the same {what}; give one of them a different value or its own identity"
     )]
     SameIdentity {
-        /// The first LUN.
         first: String,
-        /// The second LUN.
         second: String,
         /// The duplicate identifier, with its value.
         what: String,
@@ -99,12 +93,7 @@ pub enum PrepareError {
     SameName(IscsiName),
     /// The target name in a state directory is invalid.
     #[error("invalid target name stored in {}: {source}", folder.display())]
-    KeptName {
-        /// The state directory.
-        folder: PathBuf,
-        /// The parse error.
-        source: NameError,
-    },
+    KeptName { folder: PathBuf, source: NameError },
 }
 
 /// Why a LUN was not opened.
@@ -236,9 +225,35 @@ pub enum VolumeError {
     Cancelled(PathBuf),
     #[error("another LUN of the target failed or did not respond")]
     OtherLun,
-    /// An error held as text, because several threads share it, or it comes from a caller or the public API.
-    #[error("{0}")]
-    Reported(String),
+    #[error("{} no longer leads to the file that the LUN reads", .0.display())]
+    StaleName(PathBuf),
+    #[error("{0}; use `ctl lun reopen` first")]
+    Modified(io::Error),
+    #[error(
+        "{} is based on {}, which a backup has taken of the missing {}; nothing was changed. If it was renamed, rename it back",
+        path.display(), base.display(), owner.display()
+    )]
+    OwnerMissing { path: PathBuf, base: PathBuf, owner: PathBuf },
+    #[error("the OVA's disk refers to a file outside it")]
+    OutsideOva,
+    #[error("a VMDK descriptor must be decompressed first, with {command}")]
+    PackedDescriptor { command: String },
+    #[error(transparent)]
+    NotRecorded(Arc<StoreError>),
+    #[error("{0}; a restart completes or undoes the operation on all LUNs")]
+    InDoubt(Arc<StoreError>),
+    #[error("{} {cause}", path.display())]
+    StateUnknown { path: PathBuf, cause: Box<Cause> },
+    #[cfg(feature = "cli")]
+    #[error(transparent)]
+    Rbd(#[from] crate::gateway::MaintenanceError),
+    #[error(transparent)]
+    Unfinished(#[from] Unfinished),
+    #[error(transparent)]
+    Merge(#[from] Arc<CopyError>),
+    /// The server could not end the claims on a LUN that was about to be reverted.
+    #[error(transparent)]
+    Claims(Box<dyn Error + Send + Sync>),
     #[error("{0}; nothing was changed")]
     Unchanged(Box<Self>),
     #[error("{0}; the LUN is still a clone")]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use lunkeep_common::disk_format::Doubt;
 
 use super::formats;
+use super::host::environment;
 use super::rules::altered;
 use super::rules::backing;
 use super::rules::dependents::{self, Dependents};
@@ -15,8 +16,8 @@ use crate::backend::file::mount_options::{self, Hazard};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
 use crate::image::{
-    Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, DiskFormat, Environment, FileKey,
-    Format, Lineage, OpenError, QemuFormat, chain, qcow2, raw, vhd,
+    Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, DiskFormat, FileKey, Format, Lineage,
+    OpenError, QemuFormat, chain, qcow2, raw, vhd,
 };
 use crate::settings::paths::folder_of;
 use crate::settings::spec::LunSpec;
@@ -27,7 +28,7 @@ use crate::store::snapshots::refuse_deleted;
 mod mistakes;
 mod qemu;
 
-/// An open image. The public alias in `compat` sets `F` to [`Format`].
+/// An open image. `F` is [`Format`] for one that a built-in driver reads.
 #[derive(Debug)]
 pub struct OpenImage<F = DiskFormat> {
     /// Its format.
@@ -47,54 +48,28 @@ pub enum ImageError {
          \"10G\" in its [[target.lun]]",
         path.display(), path.display()
     )]
-    Missing {
-        /// The file.
-        path: PathBuf,
-    },
+    Missing { path: PathBuf },
     /// The format of a new image cannot be inferred from its extension.
     #[error("cannot create {}: cannot infer the format from the extension; specify format=vhdx, vhd or raw", path.display())]
-    NoFormat {
-        /// The file.
-        path: PathBuf,
-    },
+    NoFormat { path: PathBuf },
     /// The directory for a new image does not exist.
     #[error("cannot create {}: there is no directory {}", path.display(), folder_of(path).display())]
-    NoFolder {
-        /// The file.
-        path: PathBuf,
-    },
+    NoFolder { path: PathBuf },
     /// The image could not be created.
     #[error("cannot create {}: {source}", path.display())]
-    Create {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: CreateError,
-    },
+    Create { path: PathBuf, source: CreateError },
     /// The file could not be opened.
     #[error(transparent)]
     File(#[from] HostFileError),
     /// Its content cannot be served.
     #[error("{}: {source}", path.display())]
-    Open {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: OpenError,
-    },
+    Open { path: PathBuf, source: OpenError },
     /// A block size was given that an existing image does not have.
     #[error(
         "{} has blocks of {found} bytes, not {wanted}: the image records its block size, so omit the option",
         path.display()
     )]
-    OtherBlockSize {
-        /// The file.
-        path: PathBuf,
-        /// The image's block size.
-        found: u32,
-        /// The requested block size.
-        wanted: u32,
-    },
+    OtherBlockSize { path: PathBuf, found: u32, wanted: u32 },
 }
 
 /// Creates the image of `lun` if it is missing, and returns the new file's device and inode. `physical_block`
@@ -120,19 +95,13 @@ pub fn create(lun: &LunSpec, physical_block: Option<u32>) -> Result<Option<FileK
     }
 }
 
-/// Opens the existing image of `lun`. Read-only `access` leaves the file unchanged. The format defaults to
-/// the one recorded in `before`.
+/// Opens the existing image of `lun`. Read-only `access` leaves the file unchanged.
 ///
 /// # Errors
 /// Fails if the file cannot be opened and locked, and as [`open_file`].
-pub fn open(
-    lun: &LunSpec,
-    before: Option<&ServedImage>,
-    access: Access,
-    parents: &Arc<ParentFolders>,
-) -> Result<OpenImage, ImageError> {
+pub fn open(lun: &LunSpec, access: Access, parents: &Arc<ParentFolders>) -> Result<OpenImage, ImageError> {
     let file = Arc::new(HostFile::open(&lun.path, access)?);
-    open_file(&as_before(lun, before, &file)?, file, access, parents)
+    open_file(&as_before(lun, None, &file)?, file, access, parents)
 }
 
 /// Checks that the locked `file` may be served as `lun`. Returns whether the LUN is writable although other
@@ -263,15 +232,6 @@ pub fn as_before(
     Ok(LunSpec { format: lun.format.or(Some(found)), ..lun.clone() })
 }
 
-/// Builds the `ServedImage` record that lets a restarted server recognize `file` and reuse its `format`.
-///
-/// # Errors
-/// [`ImageError::File`] if the file's length or inode cannot be read.
-pub fn served(format: Format, file: &HostFile) -> Result<ServedImage, ImageError> {
-    formats::record(format, file)
-        .map_err(|source| HostFileError::Io { path: file.path().into(), source }.into())
-}
-
 /// As [`open`], for a file that is already open and locked.
 ///
 /// # Errors
@@ -302,7 +262,6 @@ fn open_builtin(
     let failed = |source| ImageError::Open { path: lun.path.clone(), source };
     let host_failed = |source| HostFileError::Io { path: lun.path.clone(), source };
     let lineage = parents.lineage(&file).map_err(host_failed)?;
-    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     if access == Access::ReadWrite {
         if format == Format::Raw && is_iso(&file) {
             tracing::warn!(
@@ -326,12 +285,12 @@ fn open_builtin(
     // the disk runs crash recovery, which modifies the image and removes its sidecar file.
     let is_tracked = access == Access::ReadWrite;
     if is_tracked {
-        file.track_cache(|| Some(format.is_recoverable(&content, &*environment)));
+        file.track_cache(|| Some(format.is_recoverable(&content, &HostEnvironment)));
     }
     let disk = match (format, lun.logical_block) {
         (Format::Raw, Some(block)) => raw::open_with_blocks(content, access, block),
-        (Format::Vhdx, _) if is_tracked => open_writable_vhdx(&file, &environment, &lineage),
-        _ => format.open_in(content, access, &environment, &lineage),
+        (Format::Vhdx, _) if is_tracked => open_writable_vhdx(&file, &lineage),
+        _ => format.open_in(content, access, &environment(), &lineage),
     };
     let disk = disk.inspect_err(|_| file.revoke_cache_id()).map_err(failed)?;
     let disk = if is_tracked { Arc::new(TrackedDisk::new(disk, file.clone())) } else { disk };
@@ -352,24 +311,20 @@ fn open_builtin(
 }
 
 /// Opens a VHDX, and adds the checksum of an unclosed parent to a child from another program or release.
-fn open_writable_vhdx(
-    file: &Arc<HostFile>,
-    environment: &Arc<dyn Environment>,
-    lineage: &Lineage,
-) -> Result<Arc<dyn Disk>, OpenError> {
+fn open_writable_vhdx(file: &Arc<HostFile>, lineage: &Lineage) -> Result<Arc<dyn Disk>, OpenError> {
     let (format, content): (_, Arc<dyn BlockFile>) = (Format::Vhdx, file.clone());
-    let open = || format.open_in(content.clone(), Access::ReadWrite, environment, lineage);
+    let open = || format.open_in(content.clone(), Access::ReadWrite, &environment(), lineage);
     let warn = |error: OpenError| {
         tracing::warn!(image = %file.path().display(), %error, "cannot record the checksum of the parent");
     };
     // Opening validates and recovers the file, which must precede any other change.
     let disk = open()?;
-    let Ok(Some((id, checksum))) = lineage.missing_checksum(&content, environment).map_err(warn) else {
+    let Ok(Some((id, checksum))) = lineage.missing_checksum(&content, &environment()).map_err(warn) else {
         return Ok(disk);
     };
     disk.close().map_err(|error| OpenError::io(format, "file", io::Error::other(error)))?;
     drop(disk);
-    format.expect_parent(&content, id, checksum, environment).unwrap_or_else(warn);
+    format.expect_parent(&content, id, checksum, &environment()).unwrap_or_else(warn);
     open()
 }
 
@@ -391,9 +346,8 @@ pub fn recover_unflushed(file: &Arc<HostFile>, format: Format, access: Access) -
         return Ok(false);
     }
     let content: Arc<dyn BlockFile> = file.clone();
-    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     file.allow_sidecar(true);
-    let left = format.recover_unflushed(&content, access, &environment);
+    let left = format.recover_unflushed(&content, access, &environment());
     file.allow_sidecar(false);
     left
 }
@@ -465,10 +419,10 @@ fn find_sidecar(file: &Arc<HostFile>, format: Format, access: Access) -> Result<
         return Ok(());
     }
     if !file.has_sidecar() {
-        let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
-            (file.clone(), Arc::new(HostEnvironment));
+        let content: Arc<dyn BlockFile> = file.clone();
         file.allow_sidecar(true);
-        let matches = || format.recover_unflushed(&content, Access::ReadOnly, &environment).unwrap_or(false);
+        let matches =
+            || format.recover_unflushed(&content, Access::ReadOnly, &environment()).unwrap_or(false);
         if let Err(error) = file.adopt_sidecar(matches) {
             tracing::warn!(image = %file.path().display(), %error, "cannot look for the sidecar");
         }
@@ -483,27 +437,11 @@ fn find_sidecar(file: &Arc<HostFile>, format: Format, access: Access) -> Result<
 
 /// The access mode for a LUN's image.
 #[must_use]
-pub const fn access_of<F>(lun: &LunSpec<F>) -> Access {
+pub const fn access_of(lun: &LunSpec) -> Access {
     if lun.read_only { Access::ReadOnly } else { Access::ReadWrite }
 }
 
-/// Checks, without changing anything, that the image can be opened or created. An existing image is returned
-/// with the lock that serving would take, so that conflicts between images are detected.
-///
-/// # Errors
-/// As [`create`] and [`open`].
-pub fn check(
-    lun: &LunSpec,
-    before: Option<&ServedImage>,
-    parents: &Arc<ParentFolders>,
-) -> Result<Option<OpenImage>, ImageError> {
-    if !exists(&lun.path)? {
-        return how_to_create(lun).map(|_| None);
-    }
-    check_file(lun, Arc::new(HostFile::open(&lun.path, access_of(lun))?), before, parents).map(Some)
-}
-
-/// As [`check`], for the locked `file` of an existing image.
+/// Checks, without changing anything, that the image in the locked `file` can be opened.
 pub(super) fn check_file(
     lun: &LunSpec,
     file: Arc<HostFile>,
@@ -521,7 +459,7 @@ pub(super) fn check_file(
 }
 
 /// As [`validate_new`], and warns if creating an empty image looks like a mistake.
-fn how_to_create(lun: &LunSpec) -> Result<(Format, CreateOptions), ImageError> {
+pub(super) fn how_to_create(lun: &LunSpec) -> Result<(Format, CreateOptions), ImageError> {
     validate_new(lun).inspect(|(_, options)| self::mistakes::warn(lun, options.size))
 }
 
@@ -612,7 +550,7 @@ mod tests {
         let path = folder.path().join("a.raw");
         assert!(create(&lun(&path, Some(1 << 20)), None).unwrap().is_some());
         assert!(create(&lun(&path, Some(1 << 20)), None).unwrap().is_none());
-        let image = open(&lun(&path, None), None, Access::ReadWrite, &parents()).unwrap();
+        let image = open(&lun(&path, None), Access::ReadWrite, &parents()).unwrap();
         assert_eq!((image.format, image.disk.geometry().size), (Format::Raw.into(), 1 << 20));
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
     }
@@ -622,7 +560,7 @@ mod tests {
         let error = create(&lun(Path::new("no/such.vhdx"), None), None).unwrap_err().to_string();
         assert!(error.contains("--disk no/such.vhdx,size=10G"), "{error}");
         assert!(matches!(
-            check(&lun(Path::new("no/such.vhdx"), None), None, &parents()),
+            how_to_create(&lun(Path::new("no/such.vhdx"), None)),
             Err(ImageError::Missing { .. })
         ));
     }
@@ -636,7 +574,7 @@ mod tests {
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
         let missing = folder.path().join("no-folder/a.raw");
         for result in [
-            check(&lun(&missing, Some(512)), None, &parents()).map(|_| ()),
+            how_to_create(&lun(&missing, Some(512))).map(|_| ()),
             create(&lun(&missing, Some(512)), None).map(|_| ()),
         ] {
             assert!(matches!(result, Err(ImageError::NoFolder { .. })));
@@ -656,7 +594,7 @@ mod tests {
     fn dry_run_does_not_create_missing_image() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
-        assert!(check(&lun(&path, Some(1 << 20)), None, &parents()).unwrap().is_none());
+        assert!(how_to_create(&lun(&path, Some(1 << 20))).is_ok());
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 
@@ -667,10 +605,10 @@ mod tests {
         create(&lun(&path, Some(4 << 20)), None).unwrap();
         let with_blocks = |block| LunSpec { logical_block: Some(block), ..lun(&path, None) };
         assert!(matches!(
-            open(&with_blocks(4096), None, Access::ReadOnly, &parents()),
+            open(&with_blocks(4096), Access::ReadOnly, &parents()),
             Err(ImageError::OtherBlockSize { .. })
         ));
-        assert!(open(&with_blocks(512), None, Access::ReadOnly, &parents()).is_ok());
+        assert!(open(&with_blocks(512), Access::ReadOnly, &parents()).is_ok());
     }
 
     #[test]
@@ -696,15 +634,11 @@ mod tests {
         assert!(uneven.contains("multiple of the block size"), "{uneven}");
         assert!(create(&with_blocks(4096, Some(1 << 20)), None).unwrap().is_some());
         for block in [4096, 512] {
-            let image = open(&with_blocks(block, None), None, Access::ReadWrite, &parents()).unwrap();
+            let image = open(&with_blocks(block, None), Access::ReadWrite, &parents()).unwrap();
             assert_eq!(image.disk.geometry().logical_block, block);
         }
         assert_eq!(
-            open(&lun(&path, None), None, Access::ReadWrite, &parents())
-                .unwrap()
-                .disk
-                .geometry()
-                .logical_block,
+            open(&lun(&path, None), Access::ReadWrite, &parents()).unwrap().disk.geometry().logical_block,
             512
         );
     }

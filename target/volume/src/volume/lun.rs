@@ -1,6 +1,5 @@
 //! LUNs and targets with open disks.
 
-use std::any::Any;
 use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,10 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
 
-use super::error::{CloseError, PrepareError, VolumeError};
-use super::images::{self, ImageError};
+use super::error::{CloseError, VolumeError};
+use super::images::ImageError;
 use super::rules::backing;
 use super::rules::index;
+use super::{error, formats};
 use crate::backend::SwappableDisk;
 use crate::backend::file::host_file::mark;
 use crate::backend::file::{HostFile, HostFileError, ParentFolders};
@@ -22,10 +22,13 @@ use crate::device::Properties;
 use crate::gateway::GatewayLun;
 use crate::image::{self, Disk as _, DiskFormat, Format};
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
+use crate::settings::access::AccessRules;
 use crate::settings::io::Cache;
+use crate::settings::login::LoginKeys;
 use crate::settings::lun::LunSettings;
+use crate::settings::model::TargetSpec;
 use crate::settings::paths::{absolute, is_rbd};
-use crate::settings::spec::{Access, Authentication, LunAddress, LunSpec, Serial};
+use crate::settings::spec::{LunAddress, LunSpec, Serial};
 use crate::store::lun_folder::{beside, is_same};
 use crate::store::{LunFolder, Naa, PortNumbers, stat};
 use crate::topology::target::LunConfig;
@@ -62,23 +65,32 @@ impl Prepared {
     }
 }
 
-/// A target with open disks.
-#[derive(Debug)]
+/// A target with open disks, and the settings that are in force.
+#[derive(Clone, Debug)]
 pub struct PreparedTarget {
     /// Its name, configured or stored.
     pub name: IscsiName,
-    /// Human-readable alias.
     pub alias: Option<String>,
     /// Its logical units, by number. Targets that export the same unit hold the same `Arc`.
     pub luns: BTreeMap<u16, Arc<PreparedLun>>,
-    /// How initiators log in.
-    pub authentication: Authentication,
-    /// The allowed initiators and their LUN maps.
-    pub access: Access,
-    /// Portal groups that expose it.
+    pub access: AccessRules,
+    pub login: LoginKeys,
     pub portal_groups: PortalGroups,
-    /// Where logins are redirected.
     pub redirect: Option<Redirect>,
+}
+
+impl PreparedTarget {
+    /// Creates a target that has no LUNs yet.
+    pub fn new(name: IscsiName, spec: TargetSpec) -> Self {
+        let TargetSpec { alias, access, login, portal_groups, redirect, .. } = spec;
+        Self { name, alias, luns: BTreeMap::new(), access, login, portal_groups, redirect }
+    }
+
+    /// The target's settings, without its LUNs.
+    pub fn spec(&self) -> TargetSpec {
+        let Self { name, alias, access, login, portal_groups, redirect, .. } = self.clone();
+        TargetSpec { name: Some(name), alias, luns: BTreeMap::new(), access, login, portal_groups, redirect }
+    }
 }
 
 /// A logical unit with its open disk.
@@ -104,15 +116,26 @@ pub struct PreparedLun {
     pub disk: Arc<SwappableDisk>,
     /// The logical unit's configuration, as passed to the server.
     pub unit: Arc<UnitConfig>,
+    pub storage: Storage,
     /// The state directory, held open.
     pub folder: LunFolder,
+}
+
+/// Where a LUN keeps its identity and reservations.
+#[derive(Debug)]
+pub enum Storage {
+    /// In its state directory: the LUN is a file, a block device or an NBD export.
+    Local,
+    /// In Ceph: the LUN is an RBD image, and this server is one of its gateways.
+    #[cfg(feature = "cli")]
+    Rbd(Arc<GatewayLun>),
 }
 
 /// A loaded image, and how it was opened. `F` is [`Format`] for an image that a built-in driver reads.
 #[derive(Clone, Debug)]
 pub struct LunImage<F = DiskFormat> {
     /// Its options, with an absolute path.
-    pub spec: LunSpec<F>,
+    pub spec: LunSpec,
     /// Its format.
     pub format: F,
     /// Its file, locked while this lives. `None`: it is closed, or is not a file.
@@ -130,15 +153,24 @@ impl LunImage {
     pub fn builtin(&self) -> Result<LunImage<Format>, VolumeError> {
         let Self { spec, format, file } = self;
         let refusal = || VolumeError::OtherDriver { path: spec.path.clone(), format: *format };
-        Ok(LunImage {
-            spec: spec.builtin(),
-            format: format.builtin().ok_or_else(refusal)?,
-            file: file.clone(),
-        })
+        Ok(LunImage { spec: spec.clone(), format: format.builtin().ok_or_else(refusal)?, file: file.clone() })
     }
 }
 
 impl PreparedLun {
+    pub const fn is_rbd(&self) -> bool {
+        !matches!(self.storage, Storage::Local)
+    }
+
+    /// This server's membership among the gateways of an RBD LUN.
+    #[cfg(feature = "cli")]
+    pub fn gateway(&self) -> Option<&GatewayLun> {
+        match &self.storage {
+            Storage::Local => None,
+            Storage::Rbd(gateway) => Some(gateway),
+        }
+    }
+
     /// Takes the mutex that guards the currently loaded image.
     pub fn image(&self) -> MutexGuard<'_, LunImage> {
         self.image.lock().unwrap_or_else(PoisonError::into_inner)
@@ -187,8 +219,8 @@ impl PreparedLun {
         }
     }
 
-    /// Builds the `LunConfig` with which the server exports this logical unit as LUN `number`.
-    pub fn setup(&self, number: u16) -> LunConfig {
+    /// The configuration with which the server exports this logical unit as LUN `number`.
+    pub fn config(&self, number: u16) -> LunConfig {
         LunConfig { number, unit: self.unit.clone(), properties: self.properties() }
     }
 
@@ -235,12 +267,12 @@ impl PreparedLun {
             return;
         }
         let kept = match image.format.known() {
-            Some(format) => images::served(format, &file)
-                .map_err(PrepareError::from)
+            Some(format) => formats::record(format, &file)
+                .map_err(error::at(&self.path))
                 .and_then(|served| Ok(self.folder.keep_image(&served)?)),
             // Do not record a format that only QEMU reads. Detecting it again is safe, because initiators
             // cannot overwrite its signature.
-            None => self.folder.forget_image().map_err(PrepareError::from),
+            None => self.folder.forget_image().map_err(VolumeError::from),
         };
         if let Err(error) = kept {
             tracing::warn!(image = %self.path.display(), %error, "the next start may require an explicit format");
@@ -262,7 +294,7 @@ impl PreparedLun {
         let is_overlay = image.format.known() == Some(Format::Qcow2) && !image.spec.read_only;
         let Some(file) = image.file.as_ref().filter(|_| is_overlay) else { return Ok(()) };
         let below = self.disk.with_nbd(|it| it.backing().to_vec()).unwrap_or_default();
-        backing::record(&[vec![file.clone()], below].concat(), self.folder.path())
+        backing::record(&[vec![file.clone()], below].concat())
     }
 
     /// Records the LUN's number in `target`, and returns a warning if the number has changed. A failure is
@@ -277,15 +309,13 @@ impl PreparedLun {
         ))
     }
 
-    #[cfg(feature = "cli")]
     pub fn cache(&self) -> Cache {
-        if self.disk.is_direct_io() || gateway_of(self).is_some() { Cache::None } else { Cache::Writeback }
+        if self.disk.is_direct_io() || self.is_rbd() { Cache::None } else { Cache::Writeback }
     }
 
     /// Switches the cache mode. Blocks until the running requests have completed. An RBD LUN is never cached.
     pub fn set_cache(&self, cache: Cache) -> Result<(), ImageError> {
-        #[cfg(feature = "cli")]
-        if gateway_of(self).is_some() {
+        if self.is_rbd() {
             return Ok(());
         }
         self.disk.set_direct_io(cache == Cache::None).map_err(|error| {
@@ -308,7 +338,7 @@ impl PreparedLun {
             record.close(closed.is_ok() && !self.disk.is_abandoned());
         }
         #[cfg(feature = "cli")]
-        gateway_of(self).iter().for_each(|gateway| gateway.leave());
+        self.gateway().into_iter().for_each(GatewayLun::leave);
         let (file, path) = {
             let mut image = self.image();
             (image.file.take(), image.spec.path.clone())
@@ -361,10 +391,9 @@ pub(super) fn set_mark(file: &HostFile, folder: &LunFolder) {
     }
 }
 
-/// The group membership of an RBD LUN; `None` for a file.
 #[cfg(feature = "cli")]
 pub fn gateway_of(lun: &PreparedLun) -> Option<&GatewayLun> {
-    lun.unit.reservations.ownership.as_any().and_then(<dyn Any>::downcast_ref)
+    lun.gateway()
 }
 
 /// An optional LUN that could not be opened.

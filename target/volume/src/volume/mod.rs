@@ -25,6 +25,7 @@ pub mod change;
 pub mod create;
 pub mod error;
 pub mod formats;
+pub mod host;
 pub mod images;
 pub mod lun;
 pub mod open;

@@ -20,15 +20,16 @@ use lunkeep_common::disk_format::Kind;
 pub use self::space::Space;
 use super::error::{VolumeError, at};
 use super::formats;
+use super::host::environment;
 use super::rules::backing::check_chain;
 use crate::backend::file::stamps::Stamps;
-use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
+use crate::backend::file::{HostFile, ParentFolders};
 use crate::backend::nbd;
 use crate::backend::qemu::Chain;
 use crate::image::content::{self, Container, Detection};
 use crate::image::{
-    Access, BlockFile as _, Disk, DiskFormat, Environment, Format, Geometry, Lineage, OpenError,
-    OpenErrorKind, QemuFormat, advice, padded_file, qcow2, raw, vmdk,
+    Access, BlockFile as _, Disk, DiskFormat, Format, Geometry, Lineage, OpenError, OpenErrorKind,
+    QemuFormat, advice, padded_file, qcow2, raw, vmdk,
 };
 use crate::limits::CONTAINERS_MAX;
 
@@ -232,7 +233,6 @@ impl Request<'_> {
         lineage: &Lineage,
         containers: &[Container],
     ) -> Result<Arc<dyn Disk>, VolumeError> {
-        let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
         let through_qemu = |format| self.through_qemu(file, format, containers);
         match format {
             DiskFormat::Builtin(Format::Raw) => {
@@ -242,7 +242,7 @@ impl Request<'_> {
                 through_qemu(QemuFormat::Qcow2)
             }
             DiskFormat::Builtin(format) => {
-                Ok(format.open_in(file.clone(), Access::ReadOnly, &environment, lineage)?)
+                Ok(format.open_in(file.clone(), Access::ReadOnly, &environment(), lineage)?)
             }
             DiskFormat::Qemu(QemuFormat::Vmdk) => {
                 vmdk::open(&**file, lineage)?.map_or_else(|| through_qemu(QemuFormat::Vmdk), Ok)
@@ -261,15 +261,12 @@ impl Request<'_> {
         let chain = Chain::open(file.clone(), format, Access::ReadOnly, self.parents)?;
         let has_extents = chain.own_files().count() > 1;
         if containers.contains(&Container::Ova) && (has_extents || chain.members.len() > 1) {
-            return Err(VolumeError::Reported("the OVA's disk refers to a file outside it".into()));
+            return Err(VolumeError::OutsideOva);
         }
         // Refuse a compressed descriptor: QEMU looks for extents next to the descriptor's path, and an
         // unpacked file has no path.
         if has_extents && !containers.is_empty() {
-            let command = content::unpack_command(self.path);
-            return Err(VolumeError::Reported(format!(
-                "a VMDK descriptor must be decompressed first, with {command}"
-            )));
+            return Err(VolumeError::PackedDescriptor { command: content::unpack_command(self.path) });
         }
         Ok(chain.serve(nbd::Options { access: Access::ReadOnly, logical_block: None })?)
     }

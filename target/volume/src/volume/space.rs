@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -89,11 +88,6 @@ pub(crate) fn check(needs: &[Need]) -> Result<(), Shortage> {
         }
     }
     Ok(())
-}
-
-/// An upper bound for [`growth`] that needs no scan.
-pub(crate) fn disk_usage(child: &Path) -> io::Result<u64> {
-    Ok(child.metadata()?.blocks().saturating_mul(512))
 }
 
 /// The bytes that `child` stores and `parent` does not.

@@ -36,9 +36,7 @@ pub(crate) struct Heartbeat {
     pub(crate) initiators: BTreeSet<u32>,
 }
 
-/// The digest of a gateway's LUN masks, stored in an attribute of the state object when the gateway joins. It
-/// is not among the shared settings, because release 0.1.1 refuses to join a group that has an unknown
-/// setting.
+/// The digest of a gateway's LUN masks, stored in an attribute of the state object when the gateway joins.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Masks {
     pub(crate) instance: u64,
@@ -51,8 +49,7 @@ pub(crate) struct Attributes {
     pub(crate) version: Option<u64>,
     /// The latest heartbeats, by instance ID.
     pub(crate) heartbeats: BTreeMap<u64, Heartbeat>,
-    /// The digests of the LUN masks, by instance ID. Gateways that run an older Lunkeep version have no
-    /// entry.
+    /// The digests of the LUN masks, by instance ID.
     pub(crate) masks: BTreeMap<u64, String>,
 }
 

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use data_encoding::BASE64;
+use lunkeep_common::config::ConfigError;
 use toml_edit::{DocumentMut, InlineTable, Item, Table, TableLike, Value, value};
 
 use super::model::SavedConfig;
@@ -18,10 +19,9 @@ use crate::settings::access::AccessRules;
 use crate::settings::config::write::{self, list, table};
 use crate::settings::config::{self, stored};
 use crate::settings::io::Engine;
-use crate::settings::lun::Kind;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::name;
-use crate::settings::spec::parse_listen;
+use crate::settings::spec::{announce_text, parse_listen};
 use crate::topology::access::ReadOnly;
 
 pub(crate) const FILE: &str = "lab.toml";
@@ -33,12 +33,11 @@ const IDENTIFIERS: [&str; 4] = ["serial", "naa", "second_naa", "t10_id"];
 type Keys = Vec<(&'static str, Option<Value>)>;
 
 /// Serializes `spec` as TOML, and checks that `serve` would accept the result.
-pub fn save(spec: &ServeSpec) -> Result<SavedConfig, String> {
+pub fn save(spec: &ServeSpec) -> Result<SavedConfig, ConfigError> {
     let mut secrets = Vec::new();
     let text = document(spec, &mut |_, credential| {
-        let [_, verbatim] = credential.secret.forms();
         // Append a newline, because one line ending is stripped when a secret file is read.
-        secrets.push(BASE64.encode(&[verbatim, b"\n"].concat()));
+        secrets.push(BASE64.encode(&[credential.secret.bytes(), b"\n"].concat()));
         ("secret_file", format!("{SECRETS}/{}", secrets.len()).into())
     });
     let mut count = 0;
@@ -46,8 +45,7 @@ pub fn save(spec: &ServeSpec) -> Result<SavedConfig, String> {
         count += 1;
         ("secret_env", format!("placeholder-{count}").into())
     });
-    config::parse(FILE, &trial, Path::new("/"), &|name| Some(name.into()))
-        .map_err(|error| format!("the configuration cannot be saved: {error}"))?;
+    config::parse(FILE, &trial, Path::new("/"), &|name| Some(name.into()))?;
     Ok(SavedConfig { text, secrets })
 }
 
@@ -62,7 +60,7 @@ fn document(spec: &ServeSpec, secret: &mut write::NameSecret<'_>) -> String {
     let portals = spec.portals.iter().filter(|_| !spec.default_portals).map(|portal| {
         table([
             ("listen", Some(portal.listen.to_string().into())),
-            ("announce", portal.announce.as_ref().map(|announce| announce.to_string().into())),
+            ("announce", portal.announce.as_ref().map(|announce| announce_text(announce).into())),
             ("group", Some(i64::from(portal.group.0).into())),
         ])
     });
@@ -170,11 +168,7 @@ fn lun(number: u16, source: &LunSource) -> InlineTable {
         LunSource::SameAs(origin) => return table([number, ("same_as", Some(origin.to_string().into()))]),
         LunSource::Image(image) => image,
     };
-    let options = image.options().map(|(option, text)| match (option.kind, text.parse::<i64>()) {
-        (Kind::Flag, _) => (option.key, Some(true.into())),
-        (Kind::Number | Kind::Limit, Ok(number)) => (option.key, Some(number.into())),
-        _ => (option.key, Some(text.into())),
-    });
+    let options = write::options(image).map(|(key, value)| (key, Some(value)));
     table([number, ("path", Some((&*image.path.to_string_lossy()).into()))].into_iter().chain(options))
 }
 

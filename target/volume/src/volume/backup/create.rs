@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,6 +21,7 @@ use crate::backend::file::stamps::Stamps;
 use crate::backend::file::{HostFileError, ParentFolders};
 use crate::image::{BlockFile, Disk, Format, OpenErrorKind, chain};
 use crate::limits::MAX_CHAIN_DEPTH;
+use crate::volume::host;
 use crate::volume::images::ImageError;
 
 /// How long to wait for a merge that has locked a file of a snapshot's chain, and the polling interval.
@@ -128,7 +129,7 @@ impl<'a> Source<'a> {
     ) -> Result<Self, BackupError> {
         let path = &lun.path;
         lun.parents.iter().for_each(|parent| parents.allow_golden(parent));
-        let format: Format = lun.format.parse().map_err(at::<String>(path))?;
+        let format: Format = lun.format.parse().map_err(at(path))?;
         let is_locked = |error: &ImageError| match error {
             ImageError::File(HostFileError::InUse { .. } | HostFileError::Replaced { .. }) => true,
             ImageError::Open { source, .. } => {
@@ -194,7 +195,7 @@ impl<'a> Source<'a> {
         };
         let read = new.fill(&self.image, scope, observer)?;
         self.stamps.check().map_err(at(&path))?;
-        let (file, stored) = (new.finish(observer)?, disk_usage(&partial(&path)));
+        let (file, stored) = (new.finish(observer)?, host::disk_usage(&partial(&path)).unwrap_or(0));
         let (base, reason) =
             base.map_or_else(|reason| (None, Some(reason)), |base| (Some(base.number), None));
         Ok((
@@ -260,5 +261,5 @@ impl<'a> Source<'a> {
 
 /// The bytes that a file takes on its file system.
 pub fn disk_usage(path: &Path) -> u64 {
-    path.metadata().map_or(0, |found| found.blocks().saturating_mul(512))
+    host::disk_usage(path).unwrap_or(0)
 }

@@ -18,12 +18,13 @@ use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_parent
 use crate::image::tools::{self, Part, Progress};
 use crate::image::{
     Access, BlockFile, BlockStatus, ChildOptions, CopyError, CreateOptions, Disk, DiskError, DiskFormat,
-    Environment, Format, raw, vhdx,
+    Format, raw, vhdx,
 };
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::folder_of;
 use crate::store::claims::ImageId;
 use crate::store::record::hex;
+use crate::volume::host::environment;
 use crate::volume::images::{self, ImageError};
 
 /// An open image that uses a built-in format driver.
@@ -37,10 +38,6 @@ const PIECE: usize = 4096;
 /// the same file system.
 const MARGIN: (u64, u64) = (8 << 20, 1 << 30);
 
-pub(super) fn environment() -> Arc<dyn Environment> {
-    Arc::new(HostEnvironment)
-}
-
 /// Opens an image read-only, with its parents.
 pub(super) fn open(
     path: &Path,
@@ -50,7 +47,7 @@ pub(super) fn open(
 ) -> Result<OpenImage, ImageError> {
     let spec = LunSettings { format: Some(DiskFormat::Builtin(format)), block_size, ..LunSettings::of(path) }
         .image();
-    let images::OpenImage { disk, file, .. } = images::open(&spec, None, Access::ReadOnly, parents)?;
+    let images::OpenImage { disk, file, .. } = images::open(&spec, Access::ReadOnly, parents)?;
     Ok(OpenImage { format, disk, file })
 }
 

@@ -14,6 +14,7 @@ use super::manifest::{Checksum, SavedLun};
 use super::verify::Checker;
 use crate::backend::file::{HostFile, HostFileError, host_children};
 use crate::image::{Access, BlockFile, Format};
+use crate::volume::host::environment;
 use crate::volume::rules::dependents::Dependents;
 
 /// Which backups to remove.
@@ -162,16 +163,16 @@ fn flatten(
     new.duplicate(root, observer)?;
     let (content, top_content): (Arc<dyn BlockFile>, Arc<dyn BlockFile>) =
         (new.file.clone(), top.file.clone());
-    let (size, environment) = (top.disk.geometry().size, image::environment());
+    let size = top.disk.geometry().size;
     if Format::Vhdx.inspect(&content).map_err(at(root))?.virtual_size < size {
-        Format::Vhdx.resize(&content, size, &environment).map_err(at(&new.path))?;
+        Format::Vhdx.resize(&content, size, &environment()).map_err(at(&new.path))?;
     }
     let parents = Arc::default();
     let open = |link: &Link<'_>| image::open(&link.path, Format::Vhdx, None, &parents).map(|open| open.disk);
     let layers: Vec<_> = children.iter().map(open).collect::<Result<_, _>>().map_err(named)?;
     new.fill(&top, Scope::HeldBy(&layers), observer)?;
     let id = Format::Vhdx.identity(&top_content).map_err(at(path))?;
-    Format::Vhdx.set_identity(&content, id, &environment).map_err(at(&new.path))?;
+    Format::Vhdx.set_identity(&content, id, &environment()).map_err(at(&new.path))?;
     drop(content);
     new.finish(observer)
 }

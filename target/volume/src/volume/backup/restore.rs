@@ -26,7 +26,7 @@ use crate::backend::file::host_file::mark;
 use crate::image::{Disk, DiskError, Environment as _};
 use crate::store::lun_folder::saved::RestoredState;
 use crate::store::{LunFolder, Naa, StateLocation};
-use crate::volume::open::recovery::claim_record_at;
+use crate::volume::open::recovery::claim_block;
 
 /// How much a restore adds to the epoch in a LUN's claim record, on top of one per second since the backup.
 /// This skips the epochs that cluster nodes may have used on the original LUN in the meantime.
@@ -183,7 +183,7 @@ fn restore_lun(
         if !skip_epochs(area.get_mut(..512).unwrap_or_default(), gap) {
             skip_epochs_in_last_mib(&*new.open()?, gap).map_err(at(path))?;
         }
-        (disk.state.naa.parse().map_err(at::<String>(source))?, disk.state.serial.clone())
+        (disk.state.naa.parse().map_err(at(source))?, disk.state.serial.clone())
     };
     let parameters = disk.state.parameters.as_deref();
     let is_lost = fencing == Fencing::ReservationsLost && disk.fenceable && !is_coordinator;
@@ -209,12 +209,10 @@ fn skip_epochs(block: &mut [u8], gap: u64) -> bool {
 }
 
 fn skip_epochs_in_last_mib(disk: &dyn Disk, gap: u64) -> Result<(), DiskError> {
-    if let Some(at) = claim_record_at(disk.geometry()) {
-        let mut block = vec![0; disk.geometry().logical_block as usize];
-        disk.read_at(&mut block, at)?;
-        if skip_epochs(&mut block, gap) {
-            disk.write_at(&[IoSlice::new(&block)], at)?;
-        }
+    if let Some((at, mut block)) = claim_block(disk)?
+        && skip_epochs(&mut block, gap)
+    {
+        disk.write_at(&[IoSlice::new(&block)], at)?;
     }
     disk.close()
 }

@@ -9,10 +9,11 @@ use super::online;
 use super::snapshots::{Progress, Volume};
 use crate::backend::MergingDisk;
 use crate::backend::file::new_file::{self, NewFile};
-use crate::backend::file::{HostEnvironment, ParentFolders, host_children};
+use crate::backend::file::{ParentFolders, host_children};
 use crate::image::tools::{self, Part};
-use crate::image::{Access, CreateOptions, Disk, Environment, Format};
+use crate::image::{Access, CreateOptions, Disk, Format};
 use crate::volume::error::{VolumeError, at};
+use crate::volume::host::{disk_usage, environment};
 use crate::volume::lun::PreparedLun;
 use crate::volume::rules::dependents;
 use crate::volume::space::{self, Need};
@@ -31,7 +32,7 @@ pub fn check(lun: &PreparedLun, volume: &Volume) -> Result<(), VolumeError> {
     tools::map(&*lun.disk, |run| mapped += if run.mapped { run.length } else { 0 })?;
     // Cap the estimate at the chain's disk usage, because mapped blocks may be holes in the image files.
     let files = volume.chain.iter().chain([&volume.image]);
-    let bytes = files.map(|file| space::disk_usage(file).unwrap_or(mapped)).sum::<u64>().min(mapped);
+    let bytes = files.map(|file| disk_usage(file).unwrap_or(mapped)).sum::<u64>().min(mapped);
     space::check(&[Need { parent: volume.image.clone(), bytes }]).map_err(VolumeError::NoSpaceToCopy)
 }
 
@@ -41,14 +42,14 @@ pub fn run(lun: &PreparedLun, parents: &Arc<ParentFolders>, progress: &Progress)
     let (path, format, geometry) = (&image.spec.path, image.format, lun.disk.geometry());
 
     let parent = lun.files(parents).get(1).map(|parent| parent.path().to_owned());
-    let (new, environment): (_, Arc<dyn Environment>) = (NewFile::beside(path)?, Arc::new(HostEnvironment));
+    let new = NewFile::beside(path)?;
     let options = CreateOptions {
         logical_sector: Some(geometry.logical_block),
         physical_sector: (format == Format::Vhdx).then_some(geometry.physical_block),
         ..CreateOptions::dynamic(geometry.size)
     };
-    format.create(&*new.file(), &options, &*environment).map_err(at(path))?;
-    let copy = format.open(new.file(), Access::ReadWrite, &environment).map_err(at(path))?;
+    format.create(&*new.file(), &options, &*environment()).map_err(at(path))?;
+    let copy = format.open(new.file(), Access::ReadWrite, &environment()).map_err(at(path))?;
     let (clone, merging) = online::exchange(lun, |clone| {
         let merging = Arc::new(MergingDisk::new(clone.clone(), copy, Part::All));
         (Some(merging.clone() as Arc<dyn Disk>), Ok((clone, merging)))
@@ -56,7 +57,7 @@ pub fn run(lun: &PreparedLun, parents: &Arc<ParentFolders>, progress: &Progress)
     let replaced = progress.copy(&merging).and_then(|()| {
         online::replace(lun, parents, |current, open| {
             // Run one more merge step, in case a write since the last step failed to reach the copy.
-            merging.step().map_err(VolumeError::Reported)?;
+            merging.step().map_err(VolumeError::from)?;
             let new = current.substitute(new, open)?;
             new.file.inherit_cache_id(current.file);
             Ok(new)

@@ -13,15 +13,16 @@ use twox_hash::XxHash64;
 
 use super::names::{SameFile, check_unmodified, stale_name};
 use crate::backend::ejected::SinceEject;
-use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
+use crate::backend::file::{HostFile, ParentFolders};
 use crate::backend::{ExchangeError, Exchanged};
 use crate::image::chain::{self, Member};
-use crate::image::{Access, BlockFile, Disk, Environment, Format};
+use crate::image::{Access, BlockFile, Disk, Format};
 use crate::settings::paths::is_remote;
 use crate::settings::spec::LunSpec;
 use crate::store::LunFolder;
 use crate::volume::create::child::{self, Current, NotReplaced};
 use crate::volume::error::{VolumeError, at};
+use crate::volume::host::environment;
 use crate::volume::images::{self, ImageError, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::open::recovery::recover;
@@ -87,8 +88,7 @@ impl Rollback<'_> {
         let path = &self.image.spec.path;
         // A failed snapshot may have downgraded the lock to shared.
         self.file.own().map_err(at(path))?;
-        let open =
-            images::open_file(&self.image.spec.current(), self.file.clone(), Access::ReadWrite, self.parents);
+        let open = images::open_file(&self.image.spec, self.file.clone(), Access::ReadWrite, self.parents);
         open.map(|open| open.disk).map_err(VolumeError::from)
     }
 
@@ -132,7 +132,6 @@ pub fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -> Resul
     let (image, file) = writable(lun)?;
     let rollback = Rollback { image: &image, file: &file, parents };
     let content: Arc<dyn BlockFile> = file.clone();
-    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
     let work = |disk: Arc<dyn Disk>| {
         if let Err(error) = check_raw_length(&image, &file, disk.geometry().size, size) {
             return (Some(disk), Err(error));
@@ -141,7 +140,7 @@ pub fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -> Resul
             Ok(parents) => parents,
             Err(given_up) => return given_up,
         };
-        if let Err(error) = image.format.resize(&content, size, &environment) {
+        if let Err(error) = image.format.resize(&content, size, &environment()) {
             return rollback.after(error.into());
         }
         match rollback.open() {
@@ -207,9 +206,8 @@ pub(crate) fn replace(
     let (image, file) = writable(lun)?;
     named(&image, &file)?;
     let rollback = Rollback { image: &image, file: &file, parents };
-    let open = |new, _| {
-        images::open_file(&image.spec.current(), new, Access::ReadWrite, parents).map_err(VolumeError::from)
-    };
+    let open =
+        |new, _| images::open_file(&image.spec, new, Access::ReadWrite, parents).map_err(VolumeError::from);
     let work = |disk: Arc<dyn Disk>| {
         let _parents = match rollback.leave(disk) {
             Ok(parents) => parents,
@@ -233,9 +231,7 @@ pub fn is_child(lun: &PreparedLun) -> bool {
 }
 
 fn refuse_stale(name: Option<PathBuf>) -> Result<(), VolumeError> {
-    let refusal =
-        |name: PathBuf| format!("{} no longer leads to the file that the LUN reads", name.display());
-    name.map_or(Ok(()), |name| Err(VolumeError::Reported(refusal(name))))
+    name.map_or(Ok(()), |name| Err(VolumeError::StaleName(name)))
 }
 
 /// Checks that the LUN's image can be reopened with `spec`, as far as possible while it is in use.
@@ -260,8 +256,7 @@ pub fn may_reopen(
     // A read-only image may be replaced as a whole.
     if file.is_at(path) {
         refuse_stale(stale_name(lun, parents))?;
-        check_unmodified(lun, parents)
-            .map_err(|error| VolumeError::Reported(format!("{error}; use `ctl lun reopen` first")))?;
+        check_unmodified(lun, parents).map_err(VolumeError::Modified)?;
     }
     let format = spec.format.unwrap_or(image.format);
     if !format.may_be_in(&**file).map_err(at(path))? {

@@ -97,7 +97,7 @@ impl Progress {
             if self.cancelled.load(Relaxed) {
                 return Err(VolumeError::Interrupted);
             }
-            let before = std::mem::replace(&mut done, disk.step().map_err(VolumeError::Reported)?);
+            let before = std::mem::replace(&mut done, disk.step()?);
             self.done.fetch_add(done - before, Relaxed);
         }
         // Flush twice, to shorten the I/O pause at the end of the merge. The second flush covers the writes

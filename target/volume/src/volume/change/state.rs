@@ -13,7 +13,7 @@ use crate::settings::paths::state_name;
 use crate::store::lun_folder::transfer::transfer;
 use crate::store::lun_folder::{Keep, StoredState, beside};
 use crate::store::{LunFolder, ServedImage, StateLocation, StoreError, stat};
-use crate::volume::error::PrepareError;
+use crate::volume::error::{PrepareError, VolumeError};
 use crate::volume::formats;
 use crate::volume::images::ImageError;
 use crate::volume::lun::set_mark;
@@ -42,12 +42,15 @@ pub fn give(from: &Path, image: &Path, location: &StateLocation) -> Result<Vec<P
 }
 
 /// The state of the existing `image`, if that has registrations. It may have been left behind by a rename.
-pub fn with_registrations(image: &Path, location: &StateLocation) -> Result<Option<StoredState>, String> {
+pub fn with_registrations(
+    image: &Path,
+    location: &StateLocation,
+) -> Result<Option<StoredState>, VolumeError> {
     match LunFolder::inspect(location, image, Access::ReadWrite) {
         Ok(Some(state)) if state.has_registrations() => return Ok(Some(state)),
         Ok(Some(state)) if !state.is_reader => return Ok(None),
         Ok(_) | Err(StoreError::NeedsStateFolder { .. } | StoreError::NotUtf8 { .. }) => {}
-        Err(error) => return Err(error.to_string()),
+        Err(error) => return Err(error.into()),
     }
     let cause = match trace_of(&state_name(image), location) {
         Some(Trace::Marked { state, has_registrations: true, is_copy: false }) => return Ok(Some(*state)),
@@ -55,7 +58,7 @@ pub fn with_registrations(image: &Path, location: &StateLocation) -> Result<Opti
         Some(Trace::Unmounted(point)) => Cause::Unmounted(point),
         _ => return Ok(None),
     };
-    Err(format!("{} {cause}", image.display()))
+    Err(VolumeError::StateUnknown { path: image.into(), cause: Box::new(cause) })
 }
 
 /// Makes each of `images` a new disk. Returns, for each, the directories with the state that it had. Changes

@@ -15,8 +15,8 @@ use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders};
 use crate::image::copy::copy_with;
 use crate::image::{
-    Access, Allocation, BlockFile, CreateOptions, DiskFormat, Environment, FileKey, Format, Geometry,
-    OpenError, OpenErrorKind, raw,
+    Access, Allocation, BlockFile, CreateOptions, DiskFormat, FileKey, Format, Geometry, OpenError,
+    OpenErrorKind, raw,
 };
 use crate::limits::UNPACKED_LEN_DEFAULT;
 use crate::settings::lun::Golden;
@@ -25,6 +25,7 @@ use crate::settings::spec::{CreateSpec, LunSpec};
 use crate::store::snapshots;
 use crate::volume::error::VolumeError;
 use crate::volume::formats;
+use crate::volume::host::environment;
 use crate::volume::images::{self, ImageError};
 use crate::volume::source::{Progress, Request, Source};
 
@@ -137,7 +138,7 @@ impl Golden {
     }
 
     fn open(&self, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<Source, VolumeError> {
-        snapshots::refuse_deleted(&self.path).map_err(VolumeError::Reported)?;
+        snapshots::refuse_deleted(&self.path)?;
         let source = self.request(lun, parents).open(&mut logger(&lun.path))?;
         if let DiskFormat::Builtin(format) = source.format {
             images::refuse_unrecovered_backing(&source.file, format, &source.lineage)?;
@@ -228,8 +229,7 @@ impl Source {
         options: &CreateOptions,
     ) -> Result<(), Box<dyn std::error::Error>> {
         format.create(&**to, options, &HostEnvironment)?;
-        let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
-        let disk = format.open(to.clone(), Access::ReadWrite, &environment)?;
+        let disk = format.open(to.clone(), Access::ReadWrite, &environment())?;
         let mut space = self.space(folder_of(to.path()));
         let mut write = |offset, data: &[u8]| {
             space.take(data.len())?;

@@ -94,7 +94,7 @@ impl Opener<'_> {
         let Some(file) = &locks.file else {
             let source = match golden {
                 Some(golden) => golden.check(lun, parents)?,
-                None => images::check(lun, None, parents).map(|_| None)?,
+                None => images::how_to_create(lun).map(|_| None)?,
             };
             self.seen.new_image(place, &lun.path)?;
             self.seen.identity(place, &settings.identity, serial)?;

@@ -24,7 +24,7 @@ use crate::store::{LunFolder, LunIdentity, Naa, Settled, StoreError};
 use crate::volume::create::created::CreatedImage;
 use crate::volume::error::PrepareError;
 use crate::volume::images::{self, ImageError, OpenImage};
-use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::lun::{LunImage, PreparedLun, Storage};
 use crate::volume::rules::Plan;
 use crate::volume::rules::{dependents, mount_points};
 use crate::volume::space;
@@ -211,6 +211,7 @@ pub(super) fn prepared(
         properties: Mutex::new(properties),
         disk,
         unit: Arc::new(unit),
+        storage: Storage::Local,
         folder,
     }
 }

@@ -19,7 +19,7 @@ use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::paths::is_rbd;
 use crate::topology::access::{Others, Selector};
 use crate::topology::config::LunMap;
-use crate::volume::lun::{PreparedLun, gateway_of};
+use crate::volume::lun::PreparedLun;
 
 /// A number under which an initiator sees a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -167,7 +167,7 @@ pub fn record(
     let (mut current, mut added, mut disks) = (HashSet::new(), Vec::new(), BTreeMap::new());
     for mapping in &view.mappings {
         let Mapping { initiator, number, lun: own } = mapping.clone();
-        let Some((lun, gateway)) = luns.get(&own).and_then(|lun| Some((lun, gateway_of(lun)?))) else {
+        let Some((lun, gateway)) = luns.get(&own).and_then(|lun| Some((lun, lun.gateway()?))) else {
             continue;
         };
         let (image, block_len) = (lun.image().spec.path.clone(), lun.disk.geometry().logical_block);

@@ -14,9 +14,9 @@ use sha2::{Digest as _, Sha256};
 use super::server_config::device_config;
 use crate::backend::SwappableDisk;
 use crate::ceph::{Client, ImageName};
-use crate::device::{ChosenIdentity, Properties};
+use crate::device::Properties;
 use crate::gateway::history::Binding;
-use crate::gateway::{GatewayError, GatewayLun, LunConfig};
+use crate::gateway::{GatewayError, GatewayLun, LunConfig, bounded};
 use crate::image::{Disk as _, Format};
 use crate::server::config::{ReservationConfig, UnitConfig};
 use crate::settings::access::AccessRules;
@@ -29,24 +29,18 @@ use crate::store::{LunFolder, Naa, StateLocation, StoreError};
 use crate::tasks;
 use crate::topology::access::{Grant, Others, Selector};
 use crate::volume::error::PrepareError;
-use crate::volume::lun::gateway_of;
-use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::lun::{LunImage, PreparedLun, Storage};
 use crate::volume::parallel::parallel_map;
 
-const PREFIX: &str = ImageName::PREFIX;
 /// The time limit for probing an RBD image, needed because calls to OSDs have no timeout of their own.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The target, LUN number and settings with which an RBD image is exported.
+/// The target, LUN number and logins with which an RBD image is exported.
 #[derive(Clone)]
 pub struct Export {
     pub target: Option<IscsiName>,
     pub number: u16,
     pub logins: Logins,
-    /// The golden image to clone, from the LUN's `from` option.
-    pub golden: Option<PathBuf>,
-    pub identity: ChosenIdentity,
-    pub physical_block: Option<u32>,
     /// The disks previously exported under the same LUN number; see [`LunConfig::predecessors`]. Empty for a
     /// LUN added at runtime, because the manager then checks for LUN number reuse itself.
     pub predecessors: Vec<Binding>,
@@ -138,10 +132,7 @@ pub fn probe<'a>(luns: impl Iterator<Item = &'a LunSettings>, ceph: &CephSpec) -
                 (opened, _) => Ok(opened.map(drop)?),
             }
         };
-        let (sender, result) = tasks::channel();
-        tasks::spawn_thread("rbd-probe", move || sender.send(look())).map_err(|error| refused(lun, error))?;
-        let looked = result.recv_timeout(PROBE_TIMEOUT).map_err(|_| refused(lun, GatewayError::Timeout))?;
-        looked.map_err(|error| refused(lun, error))
+        bounded(PROBE_TIMEOUT, look).map_err(|error| refused(lun, error))
     });
     probed.into_iter().filter_map(Result::err).map(PrepareError::from).collect()
 }
@@ -154,9 +145,9 @@ pub fn peek(path: &Path, ceph: &CephSpec) -> Option<Naa> {
 /// Moves the RBD LUNs among `luns` to other gateways, while initiators are still connected and can learn the
 /// new path.
 pub async fn hand_over(mut luns: Vec<Arc<PreparedLun>>) {
-    luns.retain(|lun| gateway_of(lun).is_some());
+    luns.retain(|lun| lun.is_rbd());
     if !luns.is_empty() {
-        let hand_over = |lun: Arc<PreparedLun>| gateway_of(&lun).into_iter().for_each(GatewayLun::hand_over);
+        let hand_over = |lun: Arc<PreparedLun>| lun.gateway().into_iter().for_each(GatewayLun::hand_over);
         drop(tasks::spawn_blocking(move || parallel_map(luns, hand_over)).await);
     }
 }
@@ -171,12 +162,12 @@ pub(crate) fn open_all<T: Send>(
 ) -> Vec<(T, u16, Result<PreparedLun, PrepareError>)> {
     let existing_only = ceph.gateway.is_some() && luns.len() > 1;
     let tried = parallel_map(luns, |(tag, lun, export)| {
-        (join(&lun.image(), export.clone(), ceph, state, existing_only).transpose(), tag, lun, export)
+        (join(lun, export.clone(), ceph, state, existing_only).transpose(), tag, lun, export)
     });
     let is_refused = tried.iter().any(|(result, _, lun, _)| matches!(result, Some(Err(_))) && !lun.optional);
     let opened = parallel_map(tried, |(result, tag, lun, export)| {
         let number = export.number;
-        let result = result.or_else(|| (!is_refused).then(|| open(&lun.image(), export, ceph, state)))?;
+        let result = result.or_else(|| (!is_refused).then(|| open(lun, export, ceph, state)))?;
         Some((tag, number, result))
     });
     opened.into_iter().flatten().collect()
@@ -184,33 +175,35 @@ pub(crate) fn open_all<T: Send>(
 
 /// Opens an RBD LUN by joining the group of gateways that serve it. Blocks.
 pub fn open(
-    spec: &LunSpec,
+    settings: &LunSettings,
     export: Export,
     ceph: &CephSpec,
     state: &StateLocation,
 ) -> Result<PreparedLun, PrepareError> {
-    join(spec, export, ceph, state, false)?.ok_or_else(|| refused(spec, GatewayError::New).into())
+    join(settings, export, ceph, state, false)?
+        .ok_or_else(|| refused(&settings.image(), GatewayError::New).into())
 }
 
 /// With `existing_only`, returns `None` instead of creating anything.
 fn join(
-    spec: &LunSpec,
+    settings: &LunSettings,
     export: Export,
     ceph: &CephSpec,
     state: &StateLocation,
     existing_only: bool,
 ) -> Result<Option<PreparedLun>, PrepareError> {
+    let spec = &settings.image();
     let image = image_of(spec)?;
     let directory = local_directory(spec, ceph, state)?;
     // Fall back to a host-specific target name, since an unnamed target is not shared with other gateways.
     let unnamed =
         || name::proposal(&name::of_host(), &spec.path).parse().map_err(|error| refused(spec, error));
-    let chosen = LunSettings { identity: export.identity.clone(), ..LunSettings::default() };
+    let chosen = LunSettings { identity: settings.identity.clone(), ..LunSettings::default() };
     let config = LunConfig {
         image,
         client: ceph.client.clone(),
         create: spec.create.map(|create| create.size),
-        golden: export.golden.as_deref().and_then(snapshot_of),
+        golden: settings.from.as_deref().and_then(snapshot_of),
         existing_only,
         block_len: spec.logical_block,
         read_only: spec.read_only,
@@ -241,7 +234,7 @@ fn join(
         folder => folder,
     };
     let folder = folder.inspect_err(|_| lun.leave())?;
-    let disk = Arc::new(SwappableDisk::new(lun.disk()).physical_block(export.physical_block));
+    let disk = Arc::new(SwappableDisk::new(lun.disk()).physical_block(settings.physical_block));
     let reservations = ReservationConfig {
         store: lun.store(),
         ownership: lun.clone(),
@@ -257,8 +250,9 @@ fn join(
         created: lun.created(),
         naa,
         identifiers: Mutex::default(),
-        properties: Mutex::new(Properties { identity: export.identity, ..Properties::of(&device) }),
+        properties: Mutex::new(Properties { identity: settings.identity.clone(), ..Properties::of(&device) }),
         unit: Arc::new(UnitConfig { device, disk: lun.disk(), reservations, parameters }),
+        storage: Storage::Rbd(lun),
         disk,
         folder,
     }))
@@ -267,7 +261,7 @@ fn join(
 /// `STATE/rbd/[GATEWAY@]POOL+IMAGE`, where STATE defaults to `$XDG_STATE_HOME/lunkeep-target`.
 fn local_directory(spec: &LunSpec, ceph: &CephSpec, state: &StateLocation) -> Result<PathBuf, PrepareError> {
     let base = local_state(state).map_err(|reason| refused(spec, reason))?;
-    let image = spec.path.to_string_lossy().replacen(PREFIX, "", 1).replace('/', "+");
+    let image = spec.path.to_string_lossy().replacen(ImageName::PREFIX, "", 1).replace('/', "+");
     Ok(base
         .join("rbd")
         .join(ceph.gateway.as_ref().map_or(image.clone(), |gateway| format!("{gateway}@{image}"))))

@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use lunkeep_common::claim_format::Layout;
 
-use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_children, new_file};
-use crate::image::{Access, BlockFile, Environment, FileKey, Format, Geometry, tools};
+use crate::backend::file::{HostFile, ParentFolders, host_children, new_file};
+use crate::image::{Access, BlockFile, Disk, DiskError, FileKey, Format, Geometry, tools};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::StoreError;
 use crate::store::replace::{file_at, rename_new};
 use crate::store::snapshots::{Action, Catalog, Entry, Pending, file_of};
 use crate::volume::error::PrepareError;
+use crate::volume::host::environment;
 use crate::volume::images::ImageError;
 use crate::volume::space;
 
@@ -145,9 +146,8 @@ fn undo(image: &Path, pending: &Pending, idle: Option<Idle<'_>>) -> io::Result<(
 /// Whether a new differencing disk contains no data other than a claim record. A program that ignores the
 /// snapshot catalog may have written to the disk.
 fn is_unwritten(file: &Arc<HostFile>, format: Format, parents: &Arc<ParentFolders>) -> io::Result<bool> {
-    let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
-        (file.clone(), Arc::new(HostEnvironment));
-    let disk = format.open_in(content, Access::ReadOnly, &environment, &parents.lineage(file)?);
+    let content: Arc<dyn BlockFile> = file.clone();
+    let disk = format.open_in(content, Access::ReadOnly, &environment(), &parents.lineage(file)?);
     let disk = disk.map_err(io::Error::other)?;
     let (geometry, mut is_written) = (disk.geometry(), false);
     let record = (claim_record_at(geometry), u64::from(geometry.logical_block));
@@ -157,9 +157,16 @@ fn is_unwritten(file: &Arc<HostFile>, format: Format, parents: &Arc<ParentFolder
 }
 
 /// The byte offset of the claim record, for a disk that stores this record in its last MiB.
-pub(crate) fn claim_record_at(geometry: Geometry) -> Option<u64> {
+fn claim_record_at(geometry: Geometry) -> Option<u64> {
     let block = u64::from(geometry.logical_block);
     Some(Layout::new(geometry.size / block, geometry.logical_block).ok()?.record() * block)
+}
+
+/// Reads the block in the disk's last MiB that may hold a claim record. Returns its offset and content.
+pub fn claim_block(disk: &dyn Disk) -> Result<Option<(u64, Vec<u8>)>, DiskError> {
+    let Some(at) = claim_record_at(disk.geometry()) else { return Ok(None) };
+    let mut block = vec![0; disk.geometry().logical_block as usize];
+    disk.read_at(&mut block, at).map(|()| Some((at, block)))
 }
 
 fn found(path: &Path) -> io::Result<Option<FileKey>> {

@@ -13,16 +13,17 @@ use crate::device::{
 };
 use crate::image::{Disk, Geometry};
 use crate::server::config::{
-    Announce, LoginPolicy, PortalConfig, ReservationConfig, ServerConfig, Settings, TargetConfig, UnitConfig,
+    LoginPolicy, ReservationConfig, ServerConfig, Settings, TargetConfig, UnitConfig,
 };
 use crate::server::shape_of;
 use crate::settings::access::AccessRules;
+use crate::settings::error::SettingError;
 use crate::settings::login::LoginKeys;
 use crate::settings::model::ServeSpec;
-use crate::settings::spec::{self, Authentication, Credential, PortalSpec};
+use crate::settings::spec::{Authentication, Credential};
 use crate::store::known_disks::KnownDisks;
 use crate::store::{AlwaysOwner, LunFolder, LunStateStore as _, Naa};
-use crate::volume::lun::Prepared;
+use crate::volume::lun::{Prepared, PreparedTarget};
 
 /// The initial mode parameters of a `write_through` LUN. They apply until an initiator saves different
 /// values.
@@ -38,20 +39,11 @@ pub fn server_config(
     spec: &ServeSpec,
     prepared: &Prepared,
     known: KnownDisks,
-) -> Result<ServerConfig, String> {
-    let targets = spec.targets.iter().zip(&prepared.targets).map(|(wanted, target)| {
-        Ok(TargetConfig {
-            name: target.name.clone(),
-            alias: target.alias.clone(),
-            luns: target.luns.iter().map(|(number, lun)| lun.setup(*number)).collect(),
-            logins: login_policy(&wanted.access, &wanted.login, &spec.settings)?,
-            portal_groups: target.portal_groups.clone(),
-            redirect: target.redirect.clone(),
-        })
-    });
+) -> Result<ServerConfig, SettingError> {
+    let targets = prepared.targets.iter().map(|target| target_config(target, &spec.settings));
     Ok(ServerConfig {
-        portals: spec.listeners().iter().map(portal).collect(),
-        targets: targets.collect::<Result<_, String>>()?,
+        portals: spec.listeners(),
+        targets: targets.collect::<Result<_, _>>()?,
         discovery_authentication: authentication(&spec.discovery),
         discovery_sources: spec.discovery_sources.clone(),
         settings: spec.settings.clone(),
@@ -63,12 +55,15 @@ pub fn server_config(
     })
 }
 
-fn portal(spec: &PortalSpec) -> PortalConfig {
-    let announce = spec.announce.as_ref().map(|announce: &spec::Announce| Announce {
-        host: announce.host.trim_start_matches('[').trim_end_matches(']').to_owned(),
-        port: announce.port,
-    });
-    PortalConfig { listen: spec.listen, announce, group: spec.group }
+pub fn target_config(target: &PreparedTarget, settings: &Settings) -> Result<TargetConfig, SettingError> {
+    Ok(TargetConfig {
+        name: target.name.clone(),
+        alias: target.alias.clone(),
+        luns: target.luns.iter().map(|(number, lun)| lun.config(*number)).collect(),
+        logins: login_policy(&target.access, &target.login, settings)?,
+        portal_groups: target.portal_groups.clone(),
+        redirect: target.redirect.clone(),
+    })
 }
 
 /// The engine's form of a target's access rules and login keys.
@@ -76,7 +71,7 @@ pub fn login_policy(
     access: &AccessRules,
     keys: &LoginKeys,
     settings: &Settings,
-) -> Result<LoginPolicy, String> {
+) -> Result<LoginPolicy, SettingError> {
     Ok(LoginPolicy { access: access.map(authentication), offer: Some(keys.offer(&settings.offer)?) })
 }
 

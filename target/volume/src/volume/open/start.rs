@@ -19,14 +19,15 @@ use super::{nbd, probe};
 use crate::backend::file::HostFileError;
 use crate::image::Access;
 use crate::image::disk::is_out_of_space;
-use crate::settings::access::AccessLists as _;
+
+use crate::server::config::PortalConfig;
 #[cfg(feature = "cli")]
 use crate::settings::ceph::refused;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::name;
 use crate::settings::paths::{is_nbd, is_rbd, is_remote, real_name};
-use crate::settings::spec::{LunAddress, PortalSpec};
+use crate::settings::spec::LunAddress;
 use crate::store::{LunFolder, PortNumbers, StoreError};
 use crate::volume::error::{LunError, PrepareError};
 use crate::volume::images::ImageError;
@@ -61,13 +62,13 @@ impl Prepared {
 /// Adds the RBD LUNs of a gateway to the history of its LUN numbers.
 #[cfg(feature = "cli")]
 fn record_numbers(spec: &ServeSpec, targets: &[PreparedTarget]) -> Result<(), PrepareError> {
-    let record = |(target, own): (&PreparedTarget, &TargetSpec)| {
-        let Some(first) = target.luns.values().find(|lun| is_rbd(&lun.path)) else { return Ok(()) };
+    let record = |target: &PreparedTarget| {
+        let Some(first) = target.luns.values().find(|lun| lun.is_rbd()) else { return Ok(()) };
         let recorded =
-            numbers::record(spec, (&target.name, &own.access), &target.luns, numbers::Recording::Export);
+            numbers::record(spec, (&target.name, &target.access), &target.luns, numbers::Recording::Export);
         recorded.map_err(|error| refused(&first.image().spec, error).into())
     };
-    parallel_map(targets.iter().zip(&spec.targets).collect(), record).into_iter().collect()
+    parallel_map(targets.iter().collect(), record).into_iter().collect()
 }
 
 /// Open LUNs whose state could not be written.
@@ -149,9 +150,7 @@ impl<'a> Start<'a> {
                     target: target.name.clone(),
                     number: slot.number,
                     logins: rbd::Logins::new(&target.access),
-                    golden: lun.from.clone(),
-                    identity: lun.identity.clone(),
-                    physical_block: lun.physical_block,
+
                     predecessors,
                 };
                 remote.push((slot.target, lun, export));
@@ -312,15 +311,8 @@ fn prepared(
     spec: &TargetSpec,
     luns: BTreeMap<u16, Arc<PreparedLun>>,
 ) -> Result<PreparedTarget, PrepareError> {
-    Ok(PreparedTarget {
-        name: name_of(spec, &luns)?,
-        alias: spec.alias.clone(),
-        luns,
-        authentication: spec.access.listed_authentication().clone(),
-        access: spec.access.list(),
-        portal_groups: spec.portal_groups.clone(),
-        redirect: spec.redirect.clone(),
-    })
+    let target = PreparedTarget::new(name_of(spec, &luns)?, spec.clone());
+    Ok(PreparedTarget { luns, ..target })
 }
 
 /// The configured name, or the one stored with the identity of the first LUN.
@@ -365,7 +357,7 @@ fn refuse_same_names(targets: Vec<PreparedTarget>) -> Result<Vec<PreparedTarget>
 /// Keeps the identifiers of removed ports, because persistent reservation registrations may refer to them.
 fn number_ports(
     targets: &[PreparedTarget],
-    portals: &[PortalSpec],
+    portals: &[PortalConfig],
 ) -> Result<(PortNumbers, LunErrors), PrepareError> {
     let groups: BTreeSet<_> = portals.iter().map(|portal| portal.group).collect();
     let ports_of = |target: &PreparedTarget| -> BTreeSet<TargetPort> {

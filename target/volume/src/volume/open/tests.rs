@@ -3,7 +3,6 @@
 use super::*;
 use crate::backend::file::new_file::Existing;
 use crate::image::Format;
-use crate::settings::disk_flag::DiskFlag;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::store::StoreError;
 use crate::volume::create::child;
@@ -231,14 +230,13 @@ fn served_image_is_locked() {
 fn new_image_is_not_deleted_if_its_state_directory_is_locked() {
     let folder = tempfile::tempdir().unwrap();
     let image = folder.path().join("a.raw");
-    let DiskFlag(spec) = format!("{},size=1M", image.display()).parse().unwrap();
+    let spec: LunSettings = format!("{},size=1M", image.display()).parse().unwrap();
     let state = StateLocation::BesideImage.folder_of(&image);
     std::fs::create_dir(&state).unwrap();
     let lock = std::fs::File::create(state.join("lock")).unwrap();
     lock.lock().unwrap();
     let parents = ParentFolders::new(&[]).unwrap();
-    let open =
-        || PendingLun::open_image(&spec.clone().into(), &StateLocation::BesideImage, &parents, "LUN 0", &[]);
+    let open = || PendingLun::open_image(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]);
     assert!(matches!(open(), Err(LunError::Failed(PrepareError::Store(StoreError::InUse { .. })))));
     assert!(image.exists());
 }

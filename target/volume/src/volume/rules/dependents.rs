@@ -27,12 +27,13 @@ use self::records::{Recorded, recorded_directories};
 pub(crate) use self::records::{prune_records, record_ancestors, record_chain, record_new};
 pub use self::records::{record, record_directory, record_file, unrecord};
 
-use crate::backend::file::{HostEnvironment, HostFile, bounded, host_children, host_parents};
-use crate::image::{BlockFile, Environment, Format, Link, OpenErrorKind, QemuFormat, vhd};
+use crate::backend::file::{HostFile, bounded, host_children, host_parents};
+use crate::image::{BlockFile, Format, Link, OpenErrorKind, QemuFormat, vhd};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::children::{self, ChildRecord};
 use crate::store::replace::{file_at, leads_to};
 use crate::store::{LunFolder, StateLocation, snapshots};
+use crate::volume::host::environment;
 
 /// Finds dependent images. Caches its directory scans, so that an operation on many LUNs reads each directory
 /// once.
@@ -396,8 +397,7 @@ fn is_denied(path: &Path) -> bool {
 /// Gives the recovered image in `file` a new identity, so that its children refuse to open. Writes alone do
 /// not change a VHD's identity.
 pub fn break_children(file: &Arc<HostFile>, format: Format) -> io::Result<()> {
-    let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
-        (file.clone(), Arc::new(HostEnvironment));
+    let content: Arc<dyn BlockFile> = file.clone();
     let Some((format, _)) = identity(file, format)? else { return Ok(()) };
-    format.set_identity(&content, environment.random_guid()?, &environment).map_err(io::Error::other)
+    format.set_identity(&content, environment().random_guid()?, &environment()).map_err(io::Error::other)
 }

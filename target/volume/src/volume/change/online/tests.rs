@@ -12,23 +12,21 @@ use std::time::Instant;
 use super::*;
 use crate::backend::SwappableDisk;
 use crate::image::{BlockStatus, DiskError, Geometry};
-use crate::settings::disk_flag::DiskFlag;
+use crate::settings::lun::LunSettings;
 use crate::store::StateLocation;
 use crate::volume::open::PendingLun;
 
+fn settings(folder: &Path, name: &str) -> LunSettings {
+    format!("{}/{name},size=1M,removable", folder.display()).parse().unwrap()
+}
+
 fn spec(folder: &Path, name: &str) -> LunSpec {
-    let DiskFlag(spec) = format!("{}/{name},size=1M,removable", folder.display()).parse().unwrap();
-    spec.current()
+    settings(folder, name).image()
 }
 
 fn lun(folder: &Path, name: &str, parents: &Arc<ParentFolders>) -> Arc<PreparedLun> {
-    let opened = PendingLun::open_image(
-        &spec(folder, name).builtin().into(),
-        &StateLocation::BesideImage,
-        parents,
-        "LUN 0",
-        &[],
-    );
+    let opened =
+        PendingLun::open_image(&settings(folder, name), &StateLocation::BesideImage, parents, "LUN 0", &[]);
     opened.unwrap().lun().clone()
 }
 

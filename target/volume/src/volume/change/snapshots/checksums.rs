@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::Volume;
-use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
-use crate::image::{Access, Disk, Environment, FileKey, Format, vhd};
+use crate::backend::file::{HostFile, ParentFolders};
+use crate::image::{Access, Disk, FileKey, Format, vhd};
 use crate::volume::error::{VolumeError, at};
+use crate::volume::host::environment;
 
 /// The path, inode and checksum of each snapshot, oldest first.
 pub(super) struct Checksums(Vec<(PathBuf, FileKey, u64)>);
@@ -59,7 +60,6 @@ fn open(path: &Path, parents: &Arc<ParentFolders>) -> Result<(FileKey, Arc<dyn D
     let file = HostFile::open(path, Access::ReadOnly)?;
     let key = file.key().map_err(at(path))?;
     let lineage = parents.lineage(&file).map_err(at(path))?;
-    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
-    let disk = Format::Vhd.open_in(Arc::new(file), Access::ReadOnly, &environment, &lineage);
+    let disk = Format::Vhd.open_in(Arc::new(file), Access::ReadOnly, &environment(), &lineage);
     Ok((key, disk.map_err(at(path))?))
 }

@@ -15,15 +15,14 @@ use super::transaction::Participant;
 use super::{Progress, Volume};
 use crate::backend::MergingDisk;
 use crate::backend::file::new_file::{self, RollbackFailed};
-use crate::backend::file::{
-    HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk, host_children,
-};
+use crate::backend::file::{HostFile, HostFileError, ParentFolders, TrackedDisk, host_children};
 use crate::image::tools::Part;
-use crate::image::{Access, BlockFile, Disk, Environment, Format, ParentFile, chain, merge};
+use crate::image::{Access, BlockFile, Disk, Format, ParentFile, chain, merge};
 use crate::settings::spec::LunSpec;
 use crate::store::snapshots::{Action, Catalog, Pending, file_of};
 use crate::volume::change::online::{self, Rollback};
 use crate::volume::error::{VolumeError, at};
+use crate::volume::host::{disk_usage, environment};
 use crate::volume::images;
 use crate::volume::lun::PreparedLun;
 use crate::volume::open::recovery::settle;
@@ -110,11 +109,12 @@ pub fn check_space(plans: &[(&PreparedLun, &Plan)], parents: &Arc<ParentFolders>
     let needs = |is_exact| -> Result<Vec<Need>, VolumeError> {
         let merges = plans.iter().filter_map(|(lun, plan)| Some((lun, &plan.snapshot, plan.child.as_ref()?)));
         let need = |(lun, parent, child): (&&PreparedLun, &PathBuf, &PathBuf)| {
-            let mut bytes = space::disk_usage(child).map_err(at(child))?;
+            // The disk usage is an upper bound that needs no scan.
+            let mut bytes = disk_usage(child).map_err(at(child))?;
             if is_exact {
                 let open = |path: &PathBuf| {
                     let spec = LunSpec { path: path.clone(), ..lun.image().spec.clone() };
-                    images::open(&spec, None, Access::ReadOnly, parents)
+                    images::open(&spec, Access::ReadOnly, parents)
                         .map(|open| open.disk)
                         .map_err(VolumeError::from)
                 };
@@ -226,10 +226,9 @@ impl Deletion<'_> {
         participant.commit()?;
         let Some(child) = child else { return Ok((self.rollback.open()?, Locked { snapshot, merge: None })) };
 
-        let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
         let content: Arc<dyn BlockFile> = child.clone();
         // The served image is written during the merge, so the result must not keep its identity.
-        let parent = merge::prepare(format, &content, &snapshot, !is_served, &environment)
+        let parent = merge::prepare(format, &content, &snapshot, !is_served, &environment())
             .map_err(at(child.path()))?;
         // Open each file of the chain on top of its already open parent, because the snapshot is locked for
         // writing and cannot be opened again.
@@ -237,7 +236,7 @@ impl Deletion<'_> {
             |file: Arc<dyn BlockFile>, access, (parent, disk): (&Arc<dyn BlockFile>, &Arc<dyn Disk>)| {
                 let lineage =
                     merge::through(ParentFile { file: parent.clone(), ..snapshot.clone() }, disk.clone());
-                format.open_in(file, access, &environment, &lineage).map_err(at(child.path()))
+                format.open_in(file, access, &environment(), &lineage).map_err(at(child.path()))
             };
         let open_image =
             |parent: (&Arc<dyn BlockFile>, &Arc<dyn Disk>)| -> Result<Arc<dyn Disk>, VolumeError> {
@@ -281,17 +280,22 @@ impl Deletion<'_> {
             let Merge { disk, child, is_served } = merge;
             // Run one more merge step, in case a recent write to the child could not be applied to the
             // snapshot.
-            let backup = backup.and_then(|backup| disk.step().map(|_| backup).map_err(VolumeError::Reported));
+            let backup = backup.and_then(|backup| disk.step().map(|_| backup).map_err(VolumeError::from));
             let closed = served.close().and(if is_served { Ok(()) } else { disk.close() });
             drop((served, disk));
             let backup = closed.map_err(VolumeError::from).and(backup).and_then(|backup| {
                 // A served VHD has no checksum of the snapshot, which is therefore finished only when it is
                 // opened in the image's place.
                 if !is_served || rollback.image.format != Format::Vhd {
-                    let (content, environment): (Arc<dyn BlockFile>, Arc<dyn Environment>) =
-                        (child.clone(), Arc::new(HostEnvironment));
-                    merge::finish(rollback.image.format, &content, &snapshot.file, !is_served, &environment)
-                        .map_err(at(child.path()))?;
+                    let content: Arc<dyn BlockFile> = child.clone();
+                    merge::finish(
+                        rollback.image.format,
+                        &content,
+                        &snapshot.file,
+                        !is_served,
+                        &environment(),
+                    )
+                    .map_err(at(child.path()))?;
                 }
                 Ok(backup)
             });
@@ -301,7 +305,7 @@ impl Deletion<'_> {
                 swap.install(&self.plan.snapshot)?;
                 drop(snapshot);
                 let Rollback { image, parents, .. } = rollback;
-                let open = || images::open(&image.spec.current(), None, Access::ReadWrite, parents);
+                let open = || images::open(&image.spec, Access::ReadWrite, parents);
                 is_served.then(open).transpose().map_err(io::Error::other)
             };
             let replaced = backup.map_err(io::Error::other).and_then(move |backup| {

@@ -14,7 +14,7 @@ use crate::volume::create::child::NotReplaced;
 use crate::volume::error::VolumeError;
 use crate::volume::images::{OpenImage, try_complete_fingerprint};
 use crate::volume::lun::PreparedLun;
-use crate::volume::open::recovery::claim_record_at;
+use crate::volume::open::recovery::claim_block;
 
 pub fn create(
     lun: &PreparedLun,
@@ -83,16 +83,7 @@ fn unless_in_doubt(
     replaced: Result<OpenImage, NotReplaced>,
 ) -> Result<OpenImage, NotReplaced> {
     let new = replaced?;
-    participant
-        .doubt()
-        .map_or(Ok(new), |reason| Err(NotReplaced { error: VolumeError::Reported(reason), restored: false }))
-}
-
-/// Reads the block in the disk's last MiB that may hold a claim record. Returns its offset and content.
-fn claim_block(disk: &dyn Disk) -> Result<Option<(u64, Vec<u8>)>, DiskError> {
-    let Some(at) = claim_record_at(disk.geometry()) else { return Ok(None) };
-    let mut block = vec![0; disk.geometry().logical_block as usize];
-    disk.read_at(&mut block, at).map(|()| Some((at, block)))
+    participant.doubt().map_or(Ok(new), |error| Err(NotReplaced { error, restored: false }))
 }
 
 /// Copies the pre-revert claim `record` to the last MiB of the reverted `disk`, so that the claim epoch never

@@ -13,8 +13,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pathdiff::diff_paths;
+
 use super::Volume;
-use crate::settings::paths::{folder_of, relative};
+use crate::settings::paths::folder_of;
 use crate::store::StoreError;
 use crate::store::snapshots::{Action, Catalog, FIRST_TRANSACTION, Pending};
 use crate::volume::error::VolumeError;
@@ -52,10 +54,10 @@ pub enum Outcome {
     /// A LUN failed or did not respond.
     Aborted,
     /// Recording the commit failed.
-    NotRecorded(String),
+    NotRecorded(Arc<StoreError>),
     /// Recording the commit in the coordinator's catalog failed, and so did undoing that write. After a power
     /// cut, the catalog may show the transaction as either committed or aborted.
-    InDoubt(String),
+    InDoubt(Arc<StoreError>),
 }
 
 pub struct Transaction {
@@ -84,7 +86,8 @@ impl Transaction {
     ) -> Result<Vec<Participant>, StoreError> {
         let prepare = |volume: &&Volume| {
             let coordinator = self.coordinator.as_deref().unwrap_or(&volume.image);
-            let coordinator = relative(coordinator, folder_of(&volume.image));
+            let coordinator =
+                diff_paths(coordinator, folder_of(&volume.image)).unwrap_or_else(|| coordinator.into());
             let pending = Pending { id: self.id, coordinator, format: volume.format, action: action.clone() };
             Catalog { pending: Some(pending.clone()), ..volume.catalog.clone() }.save(&volume.image)?;
             Ok(Participant { voter: self.voter(), pending })
@@ -134,10 +137,8 @@ impl Transaction {
             return Outcome::Committed;
         };
         match self.forget() {
-            Ok(()) => Outcome::NotRecorded(error.to_string()),
-            Err(_) => {
-                Outcome::InDoubt(format!("{error}; a restart completes or undoes the operation on all LUNs"))
-            }
+            Ok(()) => Outcome::NotRecorded(error.into()),
+            Err(_) => Outcome::InDoubt(error.into()),
         }
     }
 
@@ -182,9 +183,9 @@ impl Voter {
 
     /// Returns the reason if the transaction's outcome is in doubt. Neither the LUN's old nor its new image
     /// may then be written.
-    pub(crate) fn doubt(&self) -> Option<String> {
+    pub(crate) fn doubt(&self) -> Option<VolumeError> {
         match &self.transaction.state().outcome {
-            Some(Outcome::InDoubt(reason)) => Some(reason.clone()),
+            Some(Outcome::InDoubt(reason)) => Some(VolumeError::InDoubt(reason.clone())),
             _ => None,
         }
     }
@@ -209,9 +210,8 @@ impl Voter {
         match &state.outcome {
             None | Some(Outcome::Committed) => Ok(()),
             Some(Outcome::Aborted) => Err(VolumeError::OtherLun),
-            Some(Outcome::NotRecorded(reason) | Outcome::InDoubt(reason)) => {
-                Err(VolumeError::Reported(reason.clone()))
-            }
+            Some(Outcome::NotRecorded(reason)) => Err(VolumeError::NotRecorded(reason.clone())),
+            Some(Outcome::InDoubt(reason)) => Err(VolumeError::InDoubt(reason.clone())),
         }
     }
 }

@@ -16,7 +16,7 @@ use super::gone;
 use crate::backend::file::new_file::imitate;
 use crate::backend::file::{HostFile, ParentFolders, bounded, host_children};
 use crate::image::{BlockFile, DiskFormat, Format};
-use crate::settings::paths::{folder_of, real_name, relative};
+use crate::settings::paths::{folder_of, real_name};
 use crate::store::children::{self, ChildRecord};
 use crate::store::files::can_make_files_in;
 use crate::store::mounts::is_mount_point;
@@ -85,7 +85,7 @@ pub(super) fn is_absent(path: &Path) -> bool {
 
 fn record_of(parent: &Path, child: &Path) -> (PathBuf, ChildRecord) {
     let (folder, absolute) = (folder_of(&real_name(parent)).to_owned(), real_name(child));
-    let relative = relative(&absolute, &folder);
+    let relative = pathdiff::diff_paths(&absolute, &folder).unwrap_or_else(|| absolute.clone());
     let mount = absolute.ancestors().skip(1).find(|folder| is_mount_point(folder)).map(Path::to_owned);
     (folder, ChildRecord { relative, absolute, mount })
 }
