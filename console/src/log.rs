@@ -5,10 +5,10 @@
 
 use std::fmt::{self, Debug};
 use std::io::{self, IsTerminal as _};
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use lunkeep_common::text::{escape, redact};
+use parking_lot::Mutex;
 use tracing::field::Field;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata};
@@ -103,7 +103,7 @@ impl Events<'_> {
     fn admit(&self, line: &str, now: Instant) -> Option<String> {
         let Some(repeats) = self.repeats else { return Some(line.into()) };
         let (_timestamp, text) = line.split_once(' ').unwrap_or(("", line));
-        let left_out = repeats.lock().unwrap_or_else(PoisonError::into_inner).admit(text, now)?;
+        let left_out = repeats.lock().admit(text, now)?;
         Some(if left_out == 0 { line.into() } else { format!("{} repeats={left_out}\n", line.trim_end()) })
     }
 }

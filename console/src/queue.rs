@@ -6,7 +6,10 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Condvar, Mutex};
+
 use std::time::{Duration, Instant};
 
 /// The writer thread exits after this long without work.
@@ -80,7 +83,7 @@ impl<S: Sink> Queue<S> {
     /// Queues `item`, or drops it if the queue is full. An empty queue takes an item of any size. Never waits
     /// for the sink.
     pub fn push(&self, item: S::Item, size: usize) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         if state.size == 0 || state.size.saturating_add(size) <= self.0.capacity {
             state.size += size;
             state.entries.push_back(Entry::Item(item, size));
@@ -120,17 +123,17 @@ impl<S: Sink> Queue<S> {
     /// The number of items dropped so far, because the queue was full or the write failed.
     #[must_use]
     pub fn dropped(&self) -> u64 {
-        self.0.lock().dropped
+        self.0.state.lock().dropped
     }
 
     fn wait(&self, deadline: impl Fn(Instant, Instant) -> Instant) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         while let Some(busy_since) = state.busy_since {
             let left = deadline(busy_since, state.progress).saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return;
             }
-            state = self.0.drained.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            self.0.drained.wait_for(&mut state, left);
         }
     }
 }
@@ -142,18 +145,13 @@ impl<S: Sink> fmt::Debug for Queue<S> {
 }
 
 impl<S: Sink> Shared<S> {
-    fn lock(&self) -> MutexGuard<'_, State<S::Item>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn run(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         loop {
             let Some(entry) = state.entries.pop_front() else {
                 state.busy_since = None;
                 self.drained.notify_all();
-                let waited = self.pushed.wait_timeout_while(state, IDLE_TIMEOUT, |s| s.entries.is_empty());
-                state = waited.unwrap_or_else(PoisonError::into_inner).0;
+                self.pushed.wait_while_for(&mut state, |state| state.entries.is_empty(), IDLE_TIMEOUT);
                 if state.entries.is_empty() {
                     state.has_writer = false;
                     return;
@@ -165,14 +163,14 @@ impl<S: Sink> Shared<S> {
             }
             drop(state);
             let written = catch_unwind(AssertUnwindSafe(|| self.write(entry))).unwrap_or(false);
-            state = self.lock();
+            state = self.state.lock();
             state.dropped += u64::from(!written);
             state.progress = Instant::now();
         }
     }
 
     fn write(&self, entry: Entry<S::Item>) -> bool {
-        let (sink, unreported) = &mut *self.sink.lock().unwrap_or_else(PoisonError::into_inner);
+        let (sink, unreported) = &mut *self.sink.lock();
         if let Entry::Dropped(count) = entry {
             *unreported += count;
         }

@@ -14,12 +14,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use lunkeep_common::name::{IscsiName, Tsih};
 use lunkeep_common::scsi::Cdb;
 use lunkeep_common::scsi::opcode_table::{Lookup, MediumAccess, ReservationRule, lookup};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use twox_hash::XxHash64;
 
@@ -321,7 +322,7 @@ pub(crate) struct ConnectionFaultState {
 
 impl ConnectionFaultState {
     pub(crate) fn set(&self, disturbance: InjectedConnectionFault) {
-        *self.by.lock().unwrap_or_else(PoisonError::into_inner) = Some(disturbance);
+        *self.by.lock() = Some(disturbance);
         self.flag.store(true, Ordering::Release);
     }
 
@@ -330,7 +331,7 @@ impl ConnectionFaultState {
         if !self.flag.load(Ordering::Acquire) {
             return None;
         }
-        let mut by = self.by.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by = self.by.lock();
         if matches!(*by, Some(InjectedConnectionFault::Silent(until)) if until <= Instant::now()) {
             *by = None;
             self.flag.store(false, Ordering::Release);
@@ -362,10 +363,6 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether there are any rules.
     pub(crate) fn are_armed(&self) -> bool {
         self.armed.load(Ordering::Relaxed)
@@ -378,7 +375,7 @@ impl Faults {
         unit: Option<&Arc<Unit>>,
         stop: &CancellationToken,
     ) -> Result<u64, TooManyFaults> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let now = Instant::now();
         if state.rules.len() >= FAULTS_MAX {
             // Make room by evicting an expired rule, which was kept only for its statistics.
@@ -407,7 +404,7 @@ impl Faults {
     }
 
     fn remove_if(&self, is_removed: impl Fn(&Entry) -> bool) -> usize {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let before = state.rules.len();
         state.rules.retain(|rule| {
             let stays = !is_removed(rule);
@@ -429,12 +426,12 @@ impl Faults {
             met: entry.met,
             over: entry.is_over(now),
         };
-        self.state().rules.iter().map(status).collect()
+        self.state.lock().rules.iter().map(status).collect()
     }
 
     /// Applies the first active rule that matches a new command.
     pub(crate) fn apply_rules(&self, command: &IncomingCommand<'_>) -> Option<Injected> {
-        let (mut state, now) = (self.state(), Instant::now());
+        let (mut state, now) = (self.state.lock(), Instant::now());
         let operation = FaultOperation::of(command.cdb);
         let State { rules, pending, .. } = &mut *state;
         let is_skipped = |entry: &Entry| entry.seen <= u64::from(entry.rule.after);
@@ -479,7 +476,7 @@ impl Faults {
         task: TaskId,
         op: &mut MediaOp,
     ) -> (Option<InjectedDelay>, Option<Box<CorruptRead>>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match state.pending.remove(&task) {
             None => (None, None),
             Some(Pending::Delay(delay)) => (Some(delay), None),
@@ -497,7 +494,7 @@ impl Faults {
 
     /// Call when `task` has completed. Returns whether its response must be discarded.
     pub(crate) fn loses_answer(&self, task: TaskId) -> bool {
-        self.are_armed() && matches!(self.state().pending.remove(&task), Some(Pending::LoseAnswer))
+        self.are_armed() && matches!(self.state.lock().pending.remove(&task), Some(Pending::LoseAnswer))
     }
 
     /// How long a connection of `initiator` to `portal` must stay silent, if it is isolated.
@@ -505,7 +502,7 @@ impl Faults {
         if !self.are_armed() {
             return None;
         }
-        let (state, now) = (self.state(), Instant::now());
+        let (state, now) = (self.state.lock(), Instant::now());
         let entry = state.rules.iter().find(|entry| {
             entry.rule.effect == FaultEffect::Isolate
                 && !entry.is_over(now)

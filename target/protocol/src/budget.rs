@@ -15,9 +15,10 @@ use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
 /// Number of command window slots guaranteed to a session with little data in flight, even if the memory pool
@@ -273,21 +274,17 @@ impl Budget {
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn size(&self) -> u64 {
-        self.lock().pools.iter().map(|pool| pool.size).sum()
+        self.0.lock().pools.iter().map(|pool| pool.size).sum()
     }
 
     pub fn used(&self) -> u64 {
-        self.lock().pools.iter().map(|pool| pool.used).sum()
+        self.0.lock().pools.iter().map(|pool| pool.used).sum()
     }
 
     /// Opens the account of a session that may hold `reads_max` bytes of read data.
     pub fn open(self: &Arc<Self>, reads_max: u64) -> Arc<Account> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.last_id += 1;
         let id = state.last_id;
         state.accounts.insert(id, Usage { reads_max, ..Usage::default() });
@@ -309,7 +306,7 @@ impl Account {
     /// Slots cannot be taken back from an idle session, so each session's share shrinks as the number of
     /// sessions grows. A busy session's share stops growing when its usage equals the free memory.
     pub(crate) fn promise(&self, bytes: u64, slots: RangeInclusive<u32>) -> u32 {
-        let state = &mut *self.budget.lock();
+        let state = &mut *self.budget.0.lock();
         let (sessions, pool) = (state.accounts.len() as u64, &state.pools[Kind::Unsolicited.pool()]);
         let usage = state.accounts.entry(self.id).or_default();
         state.promised -= usage.promised;
@@ -326,7 +323,7 @@ impl Account {
     /// Leases memory for unsolicited data that `promise` has reserved. Always granted at once.
     pub(crate) fn take_promised(self: &Arc<Self>, bytes: u64) -> Lease {
         let class = (Kind::Unsolicited, Owner::default());
-        let state = &mut *self.budget.lock();
+        let state = &mut *self.budget.0.lock();
         state.accounts.entry(self.id).or_default().add(&mut state.pools, class, bytes);
         Lease { account: self.clone(), class, bytes, ticket: None }
     }
@@ -335,7 +332,7 @@ impl Account {
     /// not available now.
     pub(crate) fn try_take(self: &Arc<Self>, bytes: u64) -> Option<Lease> {
         let class = (Kind::Unsolicited, Owner::default());
-        let state = &mut *self.budget.lock();
+        let state = &mut *self.budget.0.lock();
         let taken = state.accounts.get_mut(&self.id)?.take(&mut state.pools, class, bytes);
         taken.then(|| Lease { account: self.clone(), class, bytes, ticket: None })
     }
@@ -344,7 +341,7 @@ impl Account {
     /// LUN's first request, and do not overtake the session's waiting requests.
     pub fn try_take_reads(self: &Arc<Self>, owner: Owner, bytes: u64) -> Option<Lease> {
         let class = (Kind::Read, owner);
-        let state = &mut *self.budget.lock();
+        let state = &mut *self.budget.0.lock();
         let (usage, pool) = (state.accounts.get_mut(&self.id)?, &state.pools[Kind::Read.pool()]);
         if usage.waiters > 0 || usage.reads + bytes > usage.reads_max {
             return None;
@@ -359,7 +356,7 @@ impl Account {
     /// Leases memory for read data or solicited write data. If none is available yet, wait for it with
     /// [`Lease::poll_granted`]. Leases of one class are granted in order.
     pub fn take(self: &Arc<Self>, class: Class, bytes: u64) -> Lease {
-        let state = &mut *self.budget.lock();
+        let state = &mut *self.budget.0.lock();
         let usage = state.accounts.entry(self.id).or_default();
         let queued =
             usage.waiters > 0 && usage.classes.get(&class).is_some_and(|queue| !queue.waiters.is_empty());
@@ -378,7 +375,7 @@ impl Account {
 
 impl Drop for Account {
     fn drop(&mut self) {
-        let mut state = self.budget.lock();
+        let mut state = self.budget.0.lock();
         state.promised -= state.accounts.remove(&self.id).map_or(0, |usage| usage.promised);
     }
 }
@@ -411,7 +408,7 @@ impl Lease {
     /// possibly while that thread holds its own locks.
     pub fn poll_granted(&mut self, context: &Context<'_>) -> Poll<()> {
         let Some(ticket) = self.ticket else { return Poll::Ready(()) };
-        let mut state = self.account.budget.lock();
+        let mut state = self.account.budget.0.lock();
         let queue =
             state.accounts.get_mut(&self.account.id).and_then(|usage| usage.classes.get_mut(&self.class));
         if let Some(queue) = queue
@@ -427,7 +424,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let mut guard = self.account.budget.lock();
+        let mut guard = self.account.budget.0.lock();
         let state = &mut *guard;
         let Some(usage) = state.accounts.get_mut(&self.account.id) else { return };
         let Some(queue) = usage.classes.get_mut(&self.class) else { return };

@@ -1,9 +1,10 @@
 //! The pools of control connections, and each connection's slot in them.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::iscsi::logins::{LoginSlot, Logins};
@@ -44,13 +45,9 @@ impl ConnectionSlot {
         Self { pools: pools.clone(), peer, evicted, place }
     }
 
-    fn place(&self) -> MutexGuard<'_, Option<LoginSlot>> {
-        self.place.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Moves the connection to the most recently used end of the authenticated pool.
     pub(super) fn admit(&self) {
-        let mut place = self.place();
+        let mut place = self.place.lock();
         // Release the old slot first. Otherwise taking a new slot in a full pool could evict this connection.
         *place = None;
         *place = Some(self.pools.authenticated.enter_as(self.evicted.clone()));
@@ -58,7 +55,7 @@ impl ConnectionSlot {
 
     /// Protects the connection from eviction until the next `admit`.
     pub(super) fn pin(&self) {
-        *self.place() = None;
+        *self.place.lock() = None;
     }
 
     /// Logs a refused request, subject to the rate limit.

@@ -7,14 +7,14 @@
 use std::future::poll_fn;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use lunkeep_common::name::IscsiName;
+use parking_lot::Mutex;
 
 use super::refusal::ApiError;
-use super::sync::lock;
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunAddress;
 use crate::store::Naa;
@@ -152,7 +152,7 @@ impl Change<'_> {
     /// Marks the change as long-running. It is then cancelled on shutdown, or if an object that it has locked
     /// is removed.
     pub(crate) fn report_progress(&self, job: Job) -> Arc<Progress> {
-        let mut state = self.changes.state();
+        let mut state = self.changes.0.lock();
         let progress = Arc::<Progress>::default();
         if state.closed {
             progress.cancel();
@@ -166,7 +166,7 @@ impl Change<'_> {
     /// Releases this change's locks on everything except the objects in `narrower`, which it must already
     /// have locked.
     pub(crate) fn narrow(&self, narrower: Vec<Scope>) {
-        let mut state = self.changes.state();
+        let mut state = self.changes.0.lock();
         if let Some(own) = state.under_way.iter_mut().find(|own| own.id == self.id && own.taken.is_none()) {
             own.touches = narrower;
         }
@@ -177,7 +177,7 @@ impl Change<'_> {
     /// # Errors
     /// Returns a conflict if an object that the change had locked has been removed.
     pub(crate) fn check_still_valid(&self) -> Result<(), ApiError> {
-        let state = self.changes.state();
+        let state = self.changes.0.lock();
         let own = state.under_way.iter().find(|own| own.id == self.id);
         match own.and_then(|own| own.taken.as_ref()) {
             None => Ok(()),
@@ -188,15 +188,11 @@ impl Change<'_> {
 
 impl Drop for Change<'_> {
     fn drop(&mut self) {
-        self.changes.state().under_way.retain(|own| own.id != self.id);
+        self.changes.0.lock().under_way.retain(|own| own.id != self.id);
     }
 }
 
 impl Changes {
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
-    }
-
     /// Begins an administrative change, and locks the objects in `touches` against conflicting changes.
     ///
     /// # Errors
@@ -215,7 +211,7 @@ impl Changes {
         touches: Vec<Scope>,
         patience: Duration,
     ) -> Result<Change<'_>, BeginChangeError> {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if state.closed {
             return Err(BeginChangeError::Ending);
         }
@@ -238,7 +234,7 @@ impl Changes {
 
     /// Waits until no change in progress conflicts with `scope`.
     pub(crate) async fn over(&self, scope: &Scope) {
-        while self.state().find_conflicting_scope(std::slice::from_ref(scope), Duration::MAX).is_some() {
+        while self.0.lock().find_conflicting_scope(std::slice::from_ref(scope), Duration::MAX).is_some() {
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -256,7 +252,7 @@ impl Changes {
 
     /// The progress of `job`, if it is running.
     pub(crate) fn progress(&self, job: &Job) -> Option<Arc<Progress>> {
-        let state = self.state();
+        let state = self.0.lock();
         let mut jobs = state.under_way.iter().filter_map(|change| change.progress.as_ref());
         jobs.find(|(own, _)| own == job).map(|(_, progress)| progress.clone())
     }
@@ -273,7 +269,7 @@ impl Changes {
 
     /// Cancels long-running changes and rejects new ones.
     pub(crate) fn cancel(&self) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.closed = true;
         state.under_way.iter().for_each(UnderWay::cancel);
     }
@@ -282,7 +278,7 @@ impl Changes {
     pub(crate) fn close(&self, patience: Duration) {
         self.cancel();
         let begun = Instant::now();
-        while !self.state().under_way.is_empty() && begun.elapsed() < patience {
+        while !self.0.lock().under_way.is_empty() && begun.elapsed() < patience {
             std::thread::sleep(PAUSE);
         }
     }

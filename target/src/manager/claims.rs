@@ -5,14 +5,14 @@
 //! stall, so each LUN has at most one read in flight, and after [`TIMEOUT`] the cached record is reported.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::claim_format::{ClaimKey, ClaimRecord, KeyFlags, KeyKind};
+use parking_lot::Mutex;
 
 use super::inventory::Inventory;
 use super::model;
-use super::sync::lock;
 use crate::backend::pool::Pool;
 use crate::device::reservation::Record;
 use crate::image::Disk as _;
@@ -43,10 +43,6 @@ impl Claims {
         Self { server, seen: Mutex::default() }
     }
 
-    fn seen(&self) -> MutexGuard<'_, HashMap<Naa, Seen>> {
-        lock(&self.seen)
-    }
-
     /// Rereads and caches the claim record of each LUN that stores this record in the last MiB of its medium.
     pub(crate) async fn refresh(self: &Arc<Self>, inventory: &Inventory, targets: &[TargetStatus]) {
         let luns = targets.iter().flat_map(|target| {
@@ -57,14 +53,14 @@ impl Claims {
         for (lun, record) in luns {
             let mut keys = record.registrations.values().map(|own| own.key);
             if !keys.any(|key| ClaimKey::of(key).is_some() && !KeyFlags::of(key).whole_disk) {
-                self.seen().remove(&lun.naa);
+                self.seen.lock().remove(&lun.naa);
                 continue;
             }
-            if !std::mem::replace(&mut self.seen().entry(lun.naa).or_default().reading, true) {
+            if !std::mem::replace(&mut self.seen.lock().entry(lun.naa).or_default().reading, true) {
                 let claims = self.clone();
                 looks.push(Pool::for_status(lun.disk.storage()).run(move || {
                     let record = read(&lun);
-                    claims.seen().insert(lun.naa, Seen { record, reading: false });
+                    claims.seen.lock().insert(lun.naa, Seen { record, reading: false });
                     Ok(())
                 }));
             }
@@ -81,7 +77,7 @@ impl Claims {
             return None;
         }
         let record =
-            self.server.whole_disk_record(&naa.to_bytes()).or_else(|| self.seen().get(&naa)?.record)?;
+            self.server.whole_disk_record(&naa.to_bytes()).or_else(|| self.seen.lock().get(&naa)?.record)?;
         // A shared claim has no single holder to report. Its claim record only marks the LUN as using
         // whole-disk claims.
         let key = ClaimKey::of(record.key).filter(|key| key.kind != KeyKind::Shared)?;

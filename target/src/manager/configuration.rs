@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
+use std::sync::Arc;
 use std::sync::Weak;
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use lunkeep_common::name::IscsiName;
+use parking_lot::{Mutex, MutexGuard};
 
-use super::sync::lock;
 use crate::settings::error::SettingError;
 use crate::settings::lun::{Effect, LunOption, LunSettings};
 use crate::settings::model::{LunSource, ServeSpec};
@@ -48,19 +48,19 @@ impl Configuration {
     }
 
     pub(crate) fn unsettled(&self) -> MutexGuard<'_, BTreeSet<IscsiName>> {
-        lock(&self.unsettled)
+        self.unsettled.lock()
     }
 
     pub(crate) fn additions(&self) -> MutexGuard<'_, Additions> {
-        lock(&self.additions)
+        self.additions.lock()
     }
 
     pub(crate) fn active(&self) -> Arc<ServeSpec> {
-        lock(&self.in_force).clone()
+        self.in_force.lock().clone()
     }
 
     pub(crate) fn change(&self, change: impl FnOnce(&mut ServeSpec)) {
-        change(Arc::make_mut(&mut lock(&self.in_force)));
+        change(Arc::make_mut(&mut self.in_force.lock()));
     }
 
     /// A copy of the active configuration, in which every target has a name.

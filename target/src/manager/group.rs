@@ -21,7 +21,6 @@ use super::refusal::ApiError;
 use super::reload::ReloadError;
 use super::requests::absolute;
 use super::state::Manager;
-use super::sync::lock;
 use super::{changes, model};
 use crate::gateway::group::{GroupStore, Head, Report};
 use crate::gateway::{GatewayError, GatewayLun, LunStatus};
@@ -102,12 +101,12 @@ impl Manager {
     pub(crate) async fn follow_group(self: Arc<Self>) {
         let Some(rollout) = &self.rollout else { return };
         let group = &rollout.store;
-        let Report { applied, id, .. } = lock(&group.report).clone();
+        let Report { applied, id, .. } = group.report.lock().clone();
         let (sender, mut versions) = watch::channel(Head { version: applied, id });
         // Watch in a separate task, since applying a change may block.
         tasks::spawn(group.clone().watch(sender));
         loop {
-            let (Head { version, id }, report) = (*versions.borrow_and_update(), lock(&group.report).clone());
+            let (Head { version, id }, report) = (*versions.borrow_and_update(), group.report.lock().clone());
             let mut pause = RETRY_PAUSE_MAX;
             // Read the whole configuration object from Ceph to detect damage, since polling reads only
             // its attributes. If the object is damaged, `apply_revision` reports the error.
@@ -116,7 +115,7 @@ impl Manager {
             if id != report.id || report.error.is_some() || is_damaged.await.unwrap_or(false) {
                 let result = changes::make(self.apply_revision(rollout)).await;
                 let failures = if report.tried == version { report.failures.saturating_add(1) } else { 1 };
-                *lock(&group.report) = match result {
+                *group.report.lock() = match result {
                     Ok(applied) => Report::of_applied(applied),
                     Err(error) => {
                         let reason = error.cause().reason.replace('\n', " ");
@@ -154,7 +153,7 @@ impl Manager {
         // here, because an initiator must rescan a shared LUN whose number leads to another disk.
         let restricted = active.without_additions(new.clone());
         self.try_reload(Some(&restricted), model::Reload { check: false, force: true }).await?;
-        let applied = lock(&group.report).applied;
+        let applied = group.report.lock().applied;
         for name in restricted.targets.iter().filter_map(|target| target.name.as_ref()) {
             let is_asked =
                 revision.ends_sessions.get(name.as_str()).is_some_and(|version| *version > applied);
@@ -241,7 +240,7 @@ impl Manager {
             } else {
                 rollout.publish(current, &shared, force).await?
             };
-            lock(&rollout.store.own)[1] = shared;
+            rollout.store.own.lock()[1] = shared;
             report.notes.extend(rollout.await_gateways(version, force).await?);
             report.done = true;
         }

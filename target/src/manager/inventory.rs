@@ -6,9 +6,10 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use lunkeep_common::name::{IscsiName, Tsih};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::changes::Scope;
 
@@ -19,7 +20,6 @@ use crate::store::claims::ImageId;
 use super::model;
 use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed};
-use super::sync::lock;
 use crate::image::Disk as _;
 use crate::lun::health::{Block, Health};
 use crate::server::config::IoLimits;
@@ -142,7 +142,7 @@ impl Inventory {
     }
 
     pub(crate) fn targets(&self) -> MutexGuard<'_, BTreeMap<IscsiName, PreparedTarget>> {
-        lock(&self.targets)
+        self.targets.lock()
     }
 
     pub(super) fn target_names(&self) -> Vec<IscsiName> {
@@ -166,12 +166,12 @@ impl Inventory {
 
     /// The access rules for discovery sessions.
     pub(super) fn discovery(&self) -> MutexGuard<'_, AccessRules> {
-        lock(&self.discovery)
+        self.discovery.lock()
     }
 
     /// The configured LUNs that could not be opened. Their LUN numbers stay reserved.
     pub(crate) fn failed(&self) -> MutexGuard<'_, FailedLuns> {
-        lock(&self.failed)
+        self.failed.lock()
     }
 
     pub(crate) fn failed_luns(&self) -> FailedLuns {

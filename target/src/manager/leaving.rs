@@ -2,14 +2,14 @@
 //! takes.
 
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::refusal::ApiError;
-use super::sync::lock;
 use crate::backend::ExchangeError;
 use crate::gateway::GatewayLun;
 use crate::server::Remaining;
@@ -36,15 +36,11 @@ struct Open {
 }
 
 impl Leaving {
-    fn lock(&self) -> MutexGuard<'_, Vec<Arc<PreparedLun>>> {
-        lock(&self.0.luns)
-    }
-
     /// Blocks until all images are closed or `until` passes. Returns the LUNs that are still open.
     pub(crate) fn wait(&self, until: Instant) -> Vec<Arc<PreparedLun>> {
-        let left = until.saturating_duration_since(Instant::now());
-        let waited = self.0.closed.wait_timeout_while(self.lock(), left, |luns| !luns.is_empty());
-        waited.unwrap_or_else(PoisonError::into_inner).0.clone()
+        let mut luns = self.0.luns.lock();
+        self.0.closed.wait_while_until(&mut luns, |luns| !luns.is_empty(), until);
+        luns.clone()
     }
 
     /// Checks that `path` is not the image of a removed LUN that is still open.
@@ -53,7 +49,7 @@ impl Leaving {
     /// Returns a conflict if `path` is such an image.
     pub(crate) fn refuse(&self, path: &Path) -> Result<(), ApiError> {
         let path = real_name(path);
-        let luns = self.lock().clone();
+        let luns = self.0.luns.lock().clone();
         if luns.iter().all(|lun| lun.path != path && lun.image().spec.path != path) {
             return Ok(());
         }
@@ -70,7 +66,7 @@ impl Leaving {
         lun: Arc<PreparedLun>,
         remaining: Remaining,
     ) -> oneshot::Receiver<Result<(), CloseError>> {
-        self.lock().push(lun.clone());
+        self.0.luns.lock().push(lun.clone());
         let (notify, closing) = oneshot::channel();
         let (leaving, runtime) = (self.clone(), Handle::current());
         tasks::spawn_blocking(move || {
@@ -98,7 +94,7 @@ impl Leaving {
             lun.folder.release_lock();
             let closed = if let Err(ExchangeError::Work(error)) = disk { Err(error.into()) } else { file };
             let path = lun.image().spec.path.clone();
-            leaving.lock().retain(|other| !Arc::ptr_eq(other, &lun));
+            leaving.0.luns.lock().retain(|other| !Arc::ptr_eq(other, &lun));
             // Drop the LUN before sending the result, so that the receiver can reopen the image immediately.
             drop(lun);
             match notify.send(closed) {

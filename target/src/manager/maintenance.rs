@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::claims;
 use super::inventory::{Inventory, Named};
 use super::refusal::ApiError;
-use super::sync::lock;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
 use crate::image::Disk;
@@ -107,7 +108,7 @@ impl Monitor {
 
     /// Wakes the monitor to check only a new LUN, so that its files are watched from the start.
     pub(crate) fn watch(&self, lun: LunAddress) {
-        lock(&self.added).push(lun);
+        self.added.lock().push(lun);
         self.unpark();
     }
 
@@ -122,7 +123,7 @@ pub(crate) struct BusyImages(Arc<Mutex<Vec<PathBuf>>>);
 
 impl BusyImages {
     pub(super) fn lock(&self) -> MutexGuard<'_, Vec<PathBuf>> {
-        lock(&self.0)
+        self.0.lock()
     }
 
     /// Marks the image of `lun` as busy while `work` runs.

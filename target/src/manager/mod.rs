@@ -36,7 +36,6 @@ pub(crate) mod save;
 mod shutdown;
 pub(crate) mod snapshots;
 pub(crate) mod state;
-mod sync;
 pub(crate) mod targets;
 mod temporary;
 pub(crate) mod trace;

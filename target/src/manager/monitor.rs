@@ -21,7 +21,6 @@ use self::volume::Volumes;
 use super::changes;
 use super::model::ForceLun;
 use super::state::Manager;
-use super::sync::lock;
 use crate::backend::nbd::NbdBackend;
 use crate::image::{Disk as _, DiskFormat, Format};
 use crate::lun::health::{Block, Finding, Health, Report, State};
@@ -49,7 +48,7 @@ impl Manager {
             while !manager.monitor.stopped.load(Ordering::Acquire) {
                 let is_due = manager.monitor.is_due.swap(false, Ordering::AcqRel) || Instant::now() >= next;
                 if is_due {
-                    lock(&manager.monitor.added).clear();
+                    manager.monitor.added.lock().clear();
                 }
                 if volumes.take_news() || is_due {
                     luns = manager.check_luns(luns, &mut volumes, is_due);
@@ -96,7 +95,7 @@ impl Manager {
 
     /// Checks only the LUNs that were just added, so that the cost of adding does not grow with the others.
     fn check_added(self: &Arc<Self>, luns: &mut HashMap<*const Health, Watched>, volumes: &mut Volumes) {
-        let (added, mut files) = (lock(&self.monitor.added).clone(), Vec::new());
+        let (added, mut files) = (self.monitor.added.lock().clone(), Vec::new());
         for address in added {
             let health = self.server.health(&address.target, address.number);
             let (Ok(named), Some(health)) = (self.inventory.at(&address), health) else { continue };

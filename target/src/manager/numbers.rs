@@ -9,16 +9,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use lunkeep_common::name::IscsiName;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::configuration::Configuration;
 use super::gateway::config_store::call_ceph;
 use super::gateway::history::History;
 use super::inventory::{DiskId, Disks, Inventory};
 use super::refusal::ApiError;
-use super::sync::lock;
 use crate::image::Access as Mode;
 use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
@@ -119,7 +119,7 @@ impl Numbers {
     fn seen(&self) -> MutexGuard<'_, BTreeMap<(IscsiName, IscsiName), Disks>> {
         let targets: BTreeSet<_> =
             self.inventory.server.sessions().into_iter().filter_map(|own| Some(own.target?.name)).collect();
-        let mut seen = lock(&self.seen);
+        let mut seen = self.seen.lock();
         let mut before = std::mem::take(&mut *seen);
         for target in targets {
             let luns = self.inventory.disks_of(&target);

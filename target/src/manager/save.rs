@@ -6,10 +6,10 @@
 mod file;
 
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use self::file::{Edit, FileWriter, SaveError};
@@ -17,7 +17,6 @@ use super::changes::Scope;
 use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed};
 use super::state::Manager;
-use super::sync::lock;
 use super::temporary::{Part, merge, origin, served};
 use crate::gateway::group::GroupStore;
 use crate::settings::config::edit::Editor;
@@ -100,7 +99,7 @@ impl Manager {
             if !is_restriction {
                 rollout.refuse_outdated(&rollout.store.call(GroupStore::read).await?)?;
             }
-            lock(&saving.shared).extend(parts);
+            saving.shared.lock().extend(parts);
             return apply.await;
         }
         let file = self.file()?;
@@ -236,7 +235,7 @@ impl Manager {
 
     /// In a group of gateways, stores what a request has changed.
     pub(crate) async fn share_changes(&self, saving: &Saving) -> Result<(), ApiError> {
-        let parts = std::mem::take(&mut *lock(&saving.shared));
+        let parts = std::mem::take(&mut *saving.shared.lock());
         self.share(&parts, async { Err::<(), _>(()) }).await
     }
 

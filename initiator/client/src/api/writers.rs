@@ -1,7 +1,8 @@
 //! Reports lost writes to every disk handle that had unflushed writes, not only to the first that flushes.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::block::flush_queue::FlushQueue;
@@ -19,10 +20,6 @@ struct Table {
     lost: FxHashSet<u64>,
 }
 
-fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
-    table.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Tracks the writes of one disk handle in the shared `Table`.
 #[derive(Default)]
 pub(super) struct Writer {
@@ -37,7 +34,7 @@ pub(super) struct Writer {
 impl Writer {
     /// Creates the `Writer` for a clone of this disk handle.
     pub(super) fn child(self: &Arc<Self>) -> Arc<Self> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.handles += 1;
         let (number, parent) = (table.handles, Arc::downgrade(self));
         Arc::new(Self { number, parent, table: self.table.clone(), flushes: self.flushes.clone() })
@@ -45,11 +42,11 @@ impl Writer {
 
     /// Runs a non-durable write, and records it as unflushed.
     pub(super) fn write(self: &Arc<Self>, submit: impl FnOnce() -> Answer) -> Answer {
-        let (writer, losses) = (self.clone(), lock(&self.table).losses);
+        let (writer, losses) = (self.clone(), self.table.lock().losses);
         let answer = submit();
         Box::pin(async move {
             let done = answer.await?;
-            let mut table = lock(&writer.table);
+            let mut table = writer.table.lock();
             // Treat this write as lost if a flush has reported a cache loss since the write was submitted.
             // This future may be polled late, so the write may have completed before the cache was lost.
             if table.losses != losses {
@@ -67,11 +64,11 @@ impl Writer {
     pub(super) fn flush(self: &Arc<Self>, submit: impl FnOnce() -> Answer + Send + 'static) -> Answer {
         let (writer, table) = (self.clone(), self.table.clone());
         let flush = self.flushes.flush(move || {
-            let covers = lock(&table).writes;
+            let covers = table.lock().writes;
             let answer = submit();
             Box::pin(async move {
                 let result = answer.await;
-                let table = &mut *lock(&table);
+                let table = &mut *table.lock();
                 if result.is_ok() {
                     table.unflushed.retain(|_, write| *write > covers);
                 } else if result.as_ref().is_err_and(is_loss) {
@@ -83,7 +80,7 @@ impl Writer {
         });
         Box::pin(async move {
             let result = flush.await;
-            if result.as_ref().err().is_none_or(is_loss) && lock(&writer.table).lost.remove(&writer.number) {
+            if result.as_ref().err().is_none_or(is_loss) && writer.table.lock().lost.remove(&writer.number) {
                 return Err(IoError { request: "flush", outcome: Outcome::Unknown, cause: Cause::CacheLost });
             }
             result
@@ -98,7 +95,7 @@ const fn is_loss(error: &IoError) -> bool {
 impl Drop for Writer {
     fn drop(&mut self) {
         let parent = self.parent.upgrade().map(|parent| parent.number);
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let (write, lost) = (table.unflushed.remove(&self.number), table.lost.remove(&self.number));
         let Some(parent) = parent else { return };
         if let Some(write) = write {

@@ -2,9 +2,10 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, broadcast};
 
 use super::{
@@ -69,7 +70,7 @@ impl MemoryDevice {
     }
 
     fn state<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
-        look(&mut self.shared.state.lock().unwrap_or_else(PoisonError::into_inner))
+        look(&mut self.shared.state.lock())
     }
 
     pub fn with(self, change: impl FnOnce(&mut Geometry)) -> Self {

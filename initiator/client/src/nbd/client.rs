@@ -4,10 +4,11 @@
 //! last handle disconnects cleanly.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
+use parking_lot::Mutex;
 use tokio::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf, join, split,
 };
@@ -97,7 +98,7 @@ async fn write_requests<S: AsyncWrite>(
         cookie += 1;
         let request = Request { cookie, ..request };
         let read_len = if request.command == Command::Read { request.len as usize } else { 0 };
-        match table.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+        match table.lock().as_mut() {
             Some(waiting) => drop(waiting.insert(cookie, Waiting { read_len, reply })),
             None => break,
         }
@@ -114,7 +115,7 @@ async fn write_requests<S: AsyncWrite>(
 
 async fn read_replies<S: AsyncRead>(mut reader: ReadHalf<S>, table: Table) {
     while let Ok(true) = read_reply(&mut reader, &table).await {}
-    table.lock().unwrap_or_else(PoisonError::into_inner).take();
+    table.lock().take();
 }
 
 /// Reads and dispatches one reply. Returns false on a protocol violation.
@@ -122,11 +123,7 @@ async fn read_reply<S: AsyncRead>(reader: &mut ReadHalf<S>, table: &Table) -> st
     let mut header = [0; REPLY_LEN];
     reader.read_exact(&mut header).await?;
     let Some((errno, cookie)) = read_simple_reply(&header) else { return Ok(false) };
-    let waiting = table
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .as_mut()
-        .and_then(|waiting| waiting.remove(&cookie));
+    let waiting = table.lock().as_mut().and_then(|waiting| waiting.remove(&cookie));
     let Some(Waiting { read_len, reply }) = waiting else { return Ok(false) };
     let result = if errno == 0 {
         let mut data = vec![0; read_len];

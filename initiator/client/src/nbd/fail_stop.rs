@@ -10,10 +10,11 @@
 //! delayed until a flush has succeeded.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use lunkeep_common::scsi::Asc;
+use parking_lot::Mutex;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::broadcast::{self, Receiver};
 use tokio_util::sync::CancellationToken;
@@ -60,7 +61,7 @@ fn is_warning(event: &Event) -> bool {
 
 impl State {
     fn count_warnings(&self) -> u64 {
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.events.lock();
         loop {
             match events.try_recv() {
                 // The LUN's content was replaced. A flush would not report that, so stop the export now.

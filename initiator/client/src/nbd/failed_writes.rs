@@ -5,8 +5,8 @@
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tracing::warn;
 
 use crate::block::{Cause, Io, IoError};
@@ -58,7 +58,7 @@ impl FailedWrites {
         if is_invalid || error.is_none() && after == 0 {
             return;
         }
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.failures.lock();
         if failures.len() > RANGES_MAX {
             return;
         }
@@ -82,7 +82,7 @@ impl FailedWrites {
 
     /// The error of the earliest write that is still missing from the device.
     pub(super) fn first(&self) -> Option<IoError> {
-        let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let failures = self.failures.lock();
         failures.iter().min_by_key(|failure| failure.number).map(|failure| failure.error.clone())
     }
 }

@@ -7,10 +7,10 @@ use std::collections::{HashMap, VecDeque};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lunkeep_console::{Queue, Sink};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
@@ -163,15 +163,11 @@ impl Journal {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Logs a line of a program's output. Lines beyond [`OUTPUT_LINES_MAX`] in [`OUTPUT_WINDOW`] are only
     /// counted, so that they do not displace other events.
     pub(super) fn output(&self, group: &str, program: &str, line: String) {
         let (count, dropped) = {
-            let mut inner = self.lock();
+            let mut inner = self.inner.lock();
             let (since, count) = inner.output.entry(group.to_owned()).or_insert_with(|| (Instant::now(), 0));
             let mut dropped = 0;
             if since.elapsed() >= OUTPUT_WINDOW {
@@ -211,9 +207,9 @@ impl Journal {
             resource: resource.map(str::to_owned),
             detail: detail.into(),
         };
-        let is_repeat = self.lock().note(&record);
+        let is_repeat = self.inner.lock().note(&record);
         log(&record, is_repeat);
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.is_surplus(&record, is_repeat) {
             return;
         }
@@ -228,14 +224,14 @@ impl Journal {
 
     /// Returns the recent events, and a feed of those that follow.
     pub(super) fn subscribe(&self) -> (Vec<Entry>, broadcast::Receiver<Entry>) {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         (inner.recent.iter().cloned().collect(), self.feed.subscribe())
     }
 
     /// The number of events with this kind, group and resource since the daemon started.
     pub(super) fn count(&self, event: EventKind, group: &str, resource: Option<&str>) -> u64 {
         let key = (event, group.to_owned(), resource.map(str::to_owned));
-        self.lock().counts.get(&key).copied().unwrap_or(0)
+        self.inner.lock().counts.get(&key).copied().unwrap_or(0)
     }
 }
 

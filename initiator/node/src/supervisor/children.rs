@@ -5,17 +5,13 @@
 
 use std::io;
 use std::process::{Child, Command};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, WaitId, WaitIdOptions, getpid, waitid};
 
 use super::tree;
 
 static KNOWN: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
-
-fn known() -> MutexGuard<'static, Vec<Pid>> {
-    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Makes this process a subreaper. Its existing children, for example children inherited from a shell through
 /// `exec`, do not count as orphans.
@@ -23,7 +19,7 @@ pub(crate) fn adopt_orphans() -> io::Result<()> {
     // Record any existing descendants as known. Test for children with `waitid` first, because there are
     // rarely any and listing them scans /proc.
     if waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok() {
-        let mut known = known();
+        let mut known = KNOWN.lock();
         let present = tree::below(getpid(), &known)?;
         known.extend(present);
     }
@@ -33,19 +29,19 @@ pub(crate) fn adopt_orphans() -> io::Result<()> {
 /// Spawns a child process. `orphans` omits the child and its descendants until [`forget`] is called for it.
 pub fn spawn(command: &mut Command) -> io::Result<Child> {
     // Lock the list before spawning, so that a concurrent scan cannot mistake the new child for an orphan.
-    let mut known = known();
+    let mut known = KNOWN.lock();
     let child = command.spawn()?;
     known.push(Pid::from_child(&child));
     Ok(child)
 }
 
 pub(crate) fn forget(child: Pid) {
-    known().retain(|pid| *pid != child);
+    KNOWN.lock().retain(|pid| *pid != child);
 }
 
 /// The live descendants of this process that belong to no known child.
 pub(crate) fn orphans() -> io::Result<Vec<Pid>> {
-    tree::below(getpid(), &known())
+    tree::below(getpid(), &KNOWN.lock())
 }
 
 #[cfg(test)]

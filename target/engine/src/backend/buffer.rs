@@ -2,9 +2,9 @@
 //! slower than copying data into it.
 
 use std::ops::{Deref, DerefMut, Range, RangeInclusive};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::limits::BUFFERS_KEPT_MAX;
 
@@ -15,10 +15,6 @@ const REUSED: RangeInclusive<usize> = 64 << 10..=1 << 20;
 const PAGE: usize = 4096;
 
 static FREE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
-
-fn free() -> MutexGuard<'static, Vec<Vec<u8>>> {
-    FREE.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Memory that a buffer of `len` bytes occupies.
 pub(crate) fn allocated_len(len: usize) -> usize {
@@ -47,7 +43,7 @@ impl Buffer {
         let alignment = if reuse { PAGE } else { alignment };
         let size = allocated_len(len) + alignment - 1;
         let reused = reuse.then(|| {
-            let mut free = free();
+            let mut free = FREE.lock();
             free.iter().rposition(|memory| memory.len() == size).map(|at| free.remove(at))
         });
         let memory = reused.flatten().unwrap_or_else(|| vec![0; size]);
@@ -109,7 +105,7 @@ impl Drop for Buffer {
         if !self.reuse {
             return;
         }
-        let mut free = free();
+        let mut free = FREE.lock();
         let oldest = (free.len() == BUFFERS_KEPT_MAX).then(|| free.remove(0));
         free.push(std::mem::take(&mut self.memory));
         drop(free);
@@ -149,6 +145,6 @@ mod tests {
     #[test]
     fn free_list_is_bounded() {
         drop((0..2 * BUFFERS_KEPT_MAX).map(|_| Buffer::new(64 << 10)).collect::<Vec<_>>());
-        assert!(free().len() <= BUFFERS_KEPT_MAX);
+        assert!(FREE.lock().len() <= BUFFERS_KEPT_MAX);
     }
 }

@@ -6,8 +6,10 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::{fmt, io};
+
+use parking_lot::Mutex;
 
 use super::file::HostFile;
 use super::file::host_file::baseline::Baseline;
@@ -84,7 +86,7 @@ pub struct OwnChange<'a>(&'a EjectedMedium);
 
 impl Drop for OwnChange<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         state.writers -= 1;
         if state.writers == 0 && state.is_loaded.is_some() {
             state.renew_baselines();
@@ -99,13 +101,9 @@ impl fmt::Debug for EjectedMedium {
 }
 
 impl EjectedMedium {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets the paths and files of the open image. With `is_strict`, an overwrite makes it stale. Blocks.
     pub fn set_files(&self, files: Vec<(PathBuf, Arc<HostFile>)>, is_strict: bool) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mut before = std::mem::take(&mut state.files);
         for (path, file) in files {
             let baseline = match before.iter_mut().find(|it| it.file.as_ptr() == Arc::as_ptr(&file)) {
@@ -121,7 +119,7 @@ impl EjectedMedium {
     /// Starts or continues the tracking. Blocks.
     pub(super) fn track(&self, is_loaded: IsLoaded) -> io::Result<()> {
         let _change = self.begin_change()?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // An RBD image has no files.
         if !state.files.is_empty() && !is_loaded() {
             state.is_loaded = Some(is_loaded);
@@ -132,7 +130,7 @@ impl EjectedMedium {
 
     /// Records a flush. The disk must have been idle since that flush began.
     pub(super) fn set_flushed(&self) {
-        self.lock().is_flushed = true;
+        self.state.lock().is_flushed = true;
     }
 
     /// Whether the medium is still ejected and has nothing to flush. Fails as [`Self::check`].
@@ -143,7 +141,7 @@ impl EjectedMedium {
         if !self.needs_check() {
             return Ok(false);
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.refresh(&mut state)?;
         Ok(state.is_loaded.is_some() && state.is_flushed && state.writers == 0)
     }
@@ -158,7 +156,7 @@ impl EjectedMedium {
     /// Fails while writes would be lost, because a file was displaced before the load. The monitor needs a
     /// second to find that out. Blocks only in that case.
     pub(super) fn check_writable(&self) -> io::Result<()> {
-        if self.is_displaced.load(Ordering::Acquire) && self.check_paths(&self.lock()) {
+        if self.is_displaced.load(Ordering::Acquire) && self.check_paths(&self.state.lock()) {
             return Err(io::Error::other("the image was deleted or replaced while it was ejected"));
         }
         Ok(())
@@ -178,7 +176,7 @@ impl EjectedMedium {
         geometry: Geometry,
         announce: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.refresh(&mut state)?;
         if state.is_overwritten {
             state.renew_baselines();
@@ -206,7 +204,7 @@ impl EjectedMedium {
 
     /// Compares the files now. An overwrite is remembered until the new content is loaded. Blocks.
     pub fn compare(&self) -> SinceEject {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let compared = self.refresh(&mut state);
         if state.is_overwritten || self.is_stale() {
             SinceEject::Overwritten
@@ -219,12 +217,12 @@ impl EjectedMedium {
 
     /// Compares the files, and fails if the image is stale or may be. Blocks.
     pub fn check(&self) -> io::Result<()> {
-        self.refresh(&mut self.lock())
+        self.refresh(&mut self.state.lock())
     }
 
     /// As [`Self::check`], before this process changes the files.
     pub fn begin_change(&self) -> io::Result<OwnChange<'_>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.refresh(&mut state)?;
         state.writers += 1;
         state.is_flushed = false;
@@ -233,7 +231,7 @@ impl EjectedMedium {
 
     /// Forgets the files and any overwrite, because another image is open now.
     pub(super) fn reset(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.files, state.is_overwritten) = Default::default();
         self.is_stale.store(false, Ordering::Release);
         self.is_displaced.store(false, Ordering::Release);

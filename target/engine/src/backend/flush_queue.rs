@@ -6,7 +6,9 @@
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::backoff::Backoff;
 use super::pool::Pool;
@@ -40,7 +42,7 @@ impl FlushQueue {
 
     /// Completes `request` after the next flush of `disk`. All calls must pass the same disk.
     pub(super) fn push(self: &Arc<Self>, disk: Arc<dyn Disk>, request: Completer<()>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.next_round.get_or_insert(Round { disk, requests: Vec::new() }).requests.push(request);
         if !std::mem::replace(&mut state.running, true) {
             drop(state);
@@ -51,11 +53,11 @@ impl FlushQueue {
     /// Flushes once for all waiting requests. If more requests arrive meanwhile, their flush is queued as a
     /// new job, so that a busy LUN does not monopolise the thread.
     fn run(self: Arc<Self>) {
-        let round = self.lock().next_round.take();
+        let round = self.state.lock().next_round.take();
         let Some(Round { disk, requests }) = round else { return };
         let result = catch_unwind(AssertUnwindSafe(|| disk.flush()));
         drop(disk);
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.running = state.next_round.is_some();
         let has_next = state.running;
         drop(state);
@@ -66,10 +68,6 @@ impl FlushQueue {
         if has_next {
             Box::new(Next(self)).hand_over();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

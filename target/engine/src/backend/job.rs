@@ -237,7 +237,7 @@ pub(super) fn write(disk: &dyn Disk, offset: u64, data: &[Bytes]) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
-    use std::sync::RwLock;
+    use parking_lot::RwLock;
 
     use super::*;
     use crate::backend::Request;
@@ -291,7 +291,7 @@ mod tests {
         };
         // The second round needs the permits of the first.
         for _ in 0..2 {
-            let gate = disk.0.write().unwrap();
+            let gate = disk.0.write();
             let reads = [LONG_READ - 512, LONG_READ, INLINE_MAX, LONG_READ].map(read);
             drop(gate);
             let sources = reads.map(|read| read.wait().unwrap()[0]);

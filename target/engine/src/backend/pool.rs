@@ -10,10 +10,11 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::task::Wake;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::runtime::Handle;
 
 use super::batch;
@@ -118,7 +119,7 @@ impl Pool {
     pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) {
         let group = Group { class: self.0.class, storage: self.storage() };
         let job: Job = (Box::new(job), self.0.runtime.clone());
-        let mut state = WORKERS.lock();
+        let mut state = WORKERS.state.lock();
         state.scheduler.push(self.0.id, group, job);
         if !std::mem::replace(&mut state.waking, true) {
             drop(state);
@@ -134,10 +135,10 @@ pub(crate) struct ReservedThreads(());
 
 impl ReservedThreads {
     pub(crate) fn start() -> io::Result<Self> {
-        WORKERS.lock().reservations += 1;
+        WORKERS.state.lock().reservations += 1;
         let reserved = Self(());
         loop {
-            let state = WORKERS.lock();
+            let state = WORKERS.state.lock();
             if state.threads >= RESERVED_THREADS {
                 return Ok(reserved);
             }
@@ -148,7 +149,7 @@ impl ReservedThreads {
 
 impl Drop for ReservedThreads {
     fn drop(&mut self) {
-        WORKERS.lock().reservations -= 1;
+        WORKERS.state.lock().reservations -= 1;
         WORKERS.work.notify_all();
     }
 }
@@ -188,10 +189,11 @@ impl State {
 impl Wake for Workers {
     /// Wakes or starts one more thread to check the queues. The caller has set `waking`.
     fn wake(self: Arc<Self>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.idle > 0 && state.scheduler.is_ready(state.threads) {
             drop(state);
-            return self.work.notify_one();
+            self.work.notify_one();
+            return;
         }
         if state.threads >= state.threads_max().max(1) || !state.scheduler.is_ready(usize::MAX) {
             // Start no new thread. The running threads take the queued jobs after their current ones.
@@ -205,20 +207,19 @@ impl Wake for Workers {
 }
 
 impl Workers {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn start_thread(self: &Arc<Self>, mut state: MutexGuard<'_, State>) -> io::Result<()> {
         state.threads += 1;
         drop(state);
         let workers = self.clone();
         let thread = std::thread::Builder::new().name("io-worker".into());
-        thread.spawn(move || workers.work(IDLE_TIMEOUT)).map(drop).inspect_err(|_| self.lock().threads -= 1)
+        thread
+            .spawn(move || workers.work(IDLE_TIMEOUT))
+            .map(drop)
+            .inspect_err(|_| self.state.lock().threads -= 1)
     }
 
     fn failed_to_start(self: &Arc<Self>, error: &io::Error) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let now = Instant::now();
         let most = state.threads.saturating_sub(SHORTAGE_THREADS).max(state.threads.min(RESERVED_THREADS));
         state.shortage = Some((now, most));
@@ -232,7 +233,8 @@ impl Workers {
         }
         state.waking = false;
         if state.threads > 0 {
-            return self.work.notify_one();
+            self.work.notify_one();
+            return;
         }
         // The pool has no threads, so run the jobs on the calling thread. A server always reserves threads,
         // so the caller must be an offline tool, which may block.
@@ -242,14 +244,15 @@ impl Workers {
     }
 
     fn work(self: &Arc<Self>, idle_timeout: Duration) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.waking = false;
         let mut timed_out = false;
         loop {
             if state.threads > state.threads_max() && state.may_exit() {
                 state.threads -= 1;
                 // This exiting thread may have been woken for a job, so pass the wake-up on.
-                return self.work.notify_one();
+                self.work.notify_one();
+                return;
             }
             let threads = state.threads;
             let next = state.scheduler.pop(threads);
@@ -266,7 +269,7 @@ impl Workers {
                     drop(catch_unwind(AssertUnwindSafe(job)));
                     queue
                 });
-                state = self.lock();
+                state = self.state.lock();
                 queue.into_iter().for_each(|queue| state.scheduler.finish(queue));
                 if queue.is_some() || state.scheduler.is_ready(state.threads) {
                     timed_out = false;
@@ -279,12 +282,11 @@ impl Workers {
             }
             let is_reserved = state.reservations > 0 && state.threads <= RESERVED_THREADS;
             state.idle += 1;
-            (state, timed_out) = if is_reserved && !has_more {
-                (self.work.wait(state).unwrap_or_else(PoisonError::into_inner), false)
+            timed_out = if is_reserved && !has_more {
+                self.work.wait(&mut state);
+                false
             } else {
-                let waited = self.work.wait_timeout(state, idle_timeout);
-                let (state, wait) = waited.unwrap_or_else(PoisonError::into_inner);
-                (state, wait.timed_out())
+                self.work.wait_for(&mut state, idle_timeout).timed_out()
             };
             state.idle -= 1;
             state.waking = false;
@@ -294,7 +296,8 @@ impl Workers {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Barrier, RwLock};
+    use parking_lot::RwLock;
+    use std::sync::Barrier;
 
     use super::*;
     use crate::backend::request::BackendError;
@@ -315,16 +318,19 @@ mod tests {
     #[test]
     fn healthy_queue_makes_progress_while_many_queues_hang() {
         let gate = Arc::new(RwLock::new(()));
-        let closed = gate.write().unwrap();
+        let closed = gate.write();
         let mut hung = Vec::new();
         for pool in (0..2 * SHARED_THREADS / UNIT_OPERATIONS_MAX).map(|_| Pool::new()) {
             for gate in std::iter::repeat_n(gate.clone(), UNIT_OPERATIONS_MAX) {
-                hung.push(pool.run(move || Ok(gate.read().is_ok())));
+                hung.push(pool.run(move || {
+                    drop(gate.read());
+                    Ok(true)
+                }));
             }
         }
         assert!((0..30_000).any(|_| {
             std::thread::sleep(Duration::from_millis(1));
-            WORKERS.lock().scheduler.running() >= SHARED_THREADS
+            WORKERS.state.lock().scheduler.running() >= SHARED_THREADS
         }));
         assert_eq!(Pool::new().run(|| Ok(7)).wait().unwrap(), 7);
         drop(closed);

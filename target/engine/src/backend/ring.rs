@@ -9,10 +9,11 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, LazyLock};
 use std::task::Wake;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
@@ -73,11 +74,9 @@ pub(super) fn is_working() -> bool {
 
 /// Queues a job for the ring of the file system that holds `extent`.
 pub(super) fn submit(extent: Extent, job: Job) {
-    let known = RINGS.read().unwrap_or_else(PoisonError::into_inner).get(&extent.device()).cloned();
-    let ring = known.unwrap_or_else(|| {
-        RINGS.write().unwrap_or_else(PoisonError::into_inner).entry(extent.device()).or_default().clone()
-    });
-    let mut state = ring.lock();
+    let known = RINGS.read().get(&extent.device()).cloned();
+    let ring = known.unwrap_or_else(|| RINGS.write().entry(extent.device()).or_default().clone());
+    let mut state = ring.state.lock();
     if state.failed_at.is_some_and(|at| at.elapsed() < RESTART_DELAY) {
         drop((state, extent));
         return job.run_on_pool();
@@ -105,10 +104,6 @@ struct State {
 }
 
 impl Ring {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn start(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
         let doorbell = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
         if descriptors::is_scarce(&*doorbell) {
@@ -128,7 +123,7 @@ impl Ring {
         if !FAILED.swap(true, Ordering::Relaxed) {
             tracing::warn!(%error, "cannot set up io_uring; using threads meanwhile");
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.doorbell, state.notified, state.failed_at) = (None, false, Some(Instant::now()));
         let queue = std::mem::take(&mut state.queue);
         drop(state);
@@ -144,7 +139,7 @@ impl Ring {
         let mut timed_out = false;
         loop {
             {
-                let mut state = self.lock();
+                let mut state = self.state.lock();
                 if timed_out && state.queue.is_empty() {
                     (state.doorbell, state.notified) = (None, false);
                     return;
@@ -210,7 +205,7 @@ fn finish(Finished { read, result, context: job }: Finished<Job>) {
 impl Wake for Ring {
     /// Wakes or starts the thread to check the queue.
     fn wake(self: Arc<Self>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(doorbell) = state.doorbell.clone() {
             drop(state);
             // The write fails only if the eventfd counter overflows, after 2^64 calls.

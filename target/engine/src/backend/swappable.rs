@@ -7,9 +7,11 @@
 use std::io::{self, IoSlice};
 use std::num::{NonZeroU64, NonZeroU128};
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::ejected::{EjectedMedium, IsLoaded, OwnChange};
 use super::file::TrackedDisk;
@@ -104,7 +106,7 @@ impl Drop for IoGuard<'_> {
         // Drop the disk's `Arc` before decrementing `users`, so that a waiting disk swap gets the only
         // remaining reference.
         self.disk = None;
-        let mut state = self.medium.lock();
+        let mut state = self.medium.state.lock();
         state.users -= 1;
         state.writers -= usize::from(self.writes);
         state.changes += u64::from(self.writes);
@@ -173,7 +175,7 @@ impl SwappableDisk {
     /// Where the disk keeps unflushed writes. `None` if some may be lost, or a later process could not tell.
     #[doc(hidden)]
     pub fn write_cache(&self) -> Option<WriteCache> {
-        self.cache_id().and_then(|_| self.lock().write_cache.clone())
+        self.cache_id().and_then(|_| self.state.lock().write_cache.clone())
     }
 
     /// Identifies an inserted medium, also across restarts. Zero for the LUN's own image.
@@ -278,7 +280,7 @@ impl SwappableDisk {
     /// extents, or requests that go directly to an NBD export.
     #[doc(hidden)]
     pub fn write_version(&self) -> Option<u64> {
-        let state = self.lock();
+        let state = self.state.lock();
         (state.writers == 0 && !state.exchanging).then_some(state.changes)
     }
 
@@ -286,35 +288,29 @@ impl SwappableDisk {
     /// is served.
     #[doc(hidden)]
     pub fn abandon(&self) {
-        self.lock().is_abandoned = true;
+        self.state.lock().is_abandoned = true;
     }
 
     #[doc(hidden)]
     pub fn is_abandoned(&self) -> bool {
-        self.lock().is_abandoned
+        self.state.lock().is_abandoned
     }
 
     /// Records that the disk that is being replaced was flushed and closed. This lasts until another disk is
     /// served.
     #[doc(hidden)]
     pub fn set_closed_cleanly(&self) {
-        self.lock().is_closed_cleanly = true;
+        self.state.lock().is_closed_cleanly = true;
     }
 
     #[doc(hidden)]
     pub fn is_closed_cleanly(&self) -> bool {
-        self.lock().is_closed_cleanly
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().is_closed_cleanly
     }
 
     fn enter(&self, access: Access) -> IoGuard<'_> {
-        let mut state = self.lock();
-        while state.exchanging {
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
-        }
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, |state| state.exchanging);
         state.users += 1;
         let writes = access == Access::ReadWrite;
         state.writers += usize::from(writes);
@@ -382,7 +378,7 @@ impl SwappableDisk {
     }
 
     fn try_enter(&self) -> Option<IoGuard<'_>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.exchanging {
             return None;
         }
@@ -428,21 +424,19 @@ impl SwappableDisk {
     /// Removes the disk once it is idle. Operations then wait until [`ResumeGuard`] is dropped.
     fn take(&self, timeout: Duration) -> Result<(Option<Arc<dyn Disk>>, ResumeGuard<'_>), DrainTimeout> {
         let until = Instant::now() + timeout;
-        let mut state = self.lock();
-        while state.exchanging {
-            state = self.wait(state, until, timeout)?;
+        let mut state = self.state.lock();
+        self.changed.wait_while_until(&mut state, |state| state.exchanging, until);
+        if state.exchanging {
+            return Err(DrainTimeout(timeout));
         }
         state.exchanging = true;
-        while state.users > 0 {
-            state = match self.wait(state, until, timeout) {
-                Ok(state) => state,
-                Err(late) => {
-                    self.resume();
-                    return Err(late);
-                }
-            };
-        }
+        self.changed.wait_while_until(&mut state, |state| state.users > 0, until);
+        let is_busy = state.users > 0;
         drop(state);
+        if is_busy {
+            self.resume();
+            return Err(DrainTimeout(timeout));
+        }
         // Wait until no mapped extent or NBD request is in use. Poll, because dropping them sends no
         // notification.
         while self.pins.any(0) || Arc::strong_count(&self.submitted) > 1 {
@@ -452,7 +446,7 @@ impl SwappableDisk {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.cache_id = state.disk.as_ref().and_then(|disk| disk.cache_id());
         let disk = state.disk.take();
         drop(state);
@@ -463,23 +457,10 @@ impl SwappableDisk {
 
     /// Resumes the waiting operations.
     fn resume(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.exchanging = false;
         state.changes += 1;
         self.changed.notify_all();
-    }
-
-    fn wait<'a>(
-        &'a self,
-        state: MutexGuard<'a, State>,
-        until: Instant,
-        timeout: Duration,
-    ) -> Result<MutexGuard<'a, State>, DrainTimeout> {
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(DrainTimeout(timeout));
-        }
-        Ok(self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0)
     }
 }
 
@@ -497,7 +478,7 @@ impl ResumeGuard<'_> {
             self.0.direct_io.store(false, Ordering::Relaxed);
         }
         let write_cache = disk.as_deref().and_then(write_cache_of);
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         // A disk that is being merged names no cache, and keeps that of its image.
         state.write_cache = write_cache.or(state.write_cache.take());
         if let Some(disk) = &disk {
@@ -529,7 +510,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 impl Disk for SwappableDisk {
     /// The geometry of the current disk, or of the last disk if none is open.
     fn geometry(&self) -> Geometry {
-        let state = self.lock();
+        let state = self.state.lock();
         // A disk that wraps a backend can be resized without a swap, so ask the backend for its geometry.
         let backend = state.disk.as_deref().and_then(super::blocking::backend_of);
         let geometry = backend.map_or(state.geometry, |it| it.geometry());
@@ -594,7 +575,7 @@ impl Disk for SwappableDisk {
     }
 
     fn discard_zeroes(&self) -> bool {
-        self.lock().discard_zeroes
+        self.state.lock().discard_zeroes
     }
 
     fn flush(&self) -> Result<(), DiskError> {
@@ -607,7 +588,7 @@ impl Disk for SwappableDisk {
     }
 
     fn cache_id(&self) -> Option<NonZeroU128> {
-        let state = self.lock();
+        let state = self.state.lock();
         state.disk.as_ref().map_or(state.cache_id, |disk| disk.cache_id())
     }
 
@@ -630,7 +611,7 @@ impl Disk for SwappableDisk {
     }
 
     fn chain_depth(&self) -> usize {
-        self.lock().depth
+        self.state.lock().depth
     }
 
     /// Closes and drops the disk, which releases its file and locks.

@@ -2,10 +2,10 @@
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use proptest::prelude::*;
 
 use super::pool::Pool;
@@ -175,7 +175,7 @@ fn flush_syncs_file_after_io_uring_write() {
 fn waiting_flushes_share_next_sync() {
     let (file, disk) = new_image(Format::Raw);
     let (backend, before) = (open(&disk, IoEngine::Auto), file.syncs.load(SeqCst));
-    let gate = file.gate.lock().unwrap();
+    let gate = file.gate.lock();
     let first = backend.flush();
     assert!((0..30_000).any(|_| {
         std::thread::sleep(std::time::Duration::from_millis(1));

@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::image::{Disk, DiskError};
 
@@ -40,12 +41,8 @@ impl VolatileCache {
         Self { capacity, unflushed: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Unflushed> {
-        self.unflushed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn is_empty(&self) -> bool {
-        self.lock().blocks.is_empty()
+        self.unflushed.lock().blocks.is_empty()
     }
 
     /// Call before `range` of `disk` is changed. Of a range that exceeds the capacity, only the end is cached.
@@ -59,7 +56,7 @@ impl VolatileCache {
             if disk.read_at(&mut old, at).is_err() {
                 continue;
             }
-            let Unflushed { blocks, order, last } = &mut *self.lock();
+            let Unflushed { blocks, order, last } = &mut *self.unflushed.lock();
             for (offset, content) in (at..).step_by(block as usize).zip(old.chunks(block as usize)) {
                 blocks.entry(offset).or_insert_with(|| {
                     *last += 1;
@@ -77,7 +74,7 @@ impl VolatileCache {
 
     /// Makes the blocks in `range` survive a power cut.
     pub(super) fn flush(&self, range: Range<u64>) {
-        let Unflushed { blocks, order, .. } = &mut *self.lock();
+        let Unflushed { blocks, order, .. } = &mut *self.unflushed.lock();
         while let Some((&offset, &(number, _))) = blocks.range(range.clone()).next() {
             blocks.remove(&offset);
             order.remove(&number);
@@ -88,7 +85,7 @@ impl VolatileCache {
     /// number of blocks whose content changed. `disk` must be idle.
     pub(super) fn lose(&self, disk: &dyn Disk, is_lost: &dyn Fn(u64) -> bool) -> Result<u64, DiskError> {
         let block = u64::from(disk.geometry().logical_block);
-        let blocks = std::mem::take(&mut *self.lock()).blocks;
+        let blocks = std::mem::take(&mut *self.unflushed.lock()).blocks;
         let mut lost = blocks.into_iter().filter(|(offset, _)| is_lost(offset / block)).peekable();
         let mut changed = 0;
         while let Some((start, (_, first))) = lost.next() {
@@ -126,7 +123,7 @@ mod tests {
             Format::Raw.open(Arc::new(MemoryFile::with_len(4 << 20)), Access::ReadWrite, &env).unwrap();
         let cache = VolatileCache::new(8 * 512 + 100);
         let cached = || {
-            let unflushed = cache.lock();
+            let unflushed = cache.unflushed.lock();
             assert_eq!(unflushed.order.len(), unflushed.blocks.len());
             unflushed.blocks.keys().map(|offset| offset / 512).collect::<Vec<_>>()
         };

@@ -21,7 +21,7 @@ pub(super) fn to_admit(
     let peer = peer.to_canonical();
     let from = |sources: &Sources| format!("from {} {peer}", sources.to_strings().join(" "));
     let Some(target) = target else {
-        let sources = shared.discovery_sources.read().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let sources = shared.discovery_sources.read();
         return format!("; to admit it: {ctl} access --discovery {}", from(&sources));
     };
     let Some(rules) = shared.topology().targets.get(target).map(|own| own.logins.access.clone()) else {

@@ -7,10 +7,10 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use lunkeep_common::name::{InitiatorPort, IscsiName};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::limits::DUPLICATE_INITIATORS_MAX;
 
@@ -47,7 +47,7 @@ pub(crate) struct Duplicates(Mutex<VecDeque<Duplicate>>);
 
 impl Duplicates {
     fn recent(&self, now: Instant) -> MutexGuard<'_, VecDeque<Duplicate>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|entry| now.saturating_duration_since(entry.seen) < LISTED_FOR);
         all
     }

@@ -1,8 +1,8 @@
 //! The login phase: access control, authentication, and creating or joining a session (RFC 7143 §6.3).
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use lunkeep_common::login::SessionParameters;
@@ -458,7 +458,7 @@ impl TargetPolicy for Policy<'_> {
         let (mut authentication, target_alias) = match identity.session {
             RequestedSession::Discovery => {
                 let asked = self.shared.discovery_authentication.read();
-                (asked.unwrap_or_else(PoisonError::into_inner).clone(), None)
+                (asked.clone(), None)
             }
             RequestedSession::Normal { target } => {
                 let topology = self.shared.topology();

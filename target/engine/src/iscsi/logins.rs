@@ -5,8 +5,9 @@
 //! legitimate login or discovery takes milliseconds, so it finishes long before it is the oldest.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
 
 /// A bounded set of connections of one kind, such as unfinished logins.
@@ -37,10 +38,6 @@ impl Logins {
         Self { places: Mutex::default(), max: max.max(1) }
     }
 
-    fn places(&self) -> MutexGuard<'_, Places> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes a slot, evicting the oldest connection if the set is full.
     pub(crate) fn enter(self: &Arc<Self>) -> LoginSlot {
         self.enter_as(CancellationToken::new())
@@ -48,7 +45,7 @@ impl Logins {
 
     /// Like `enter`, but cancels the caller's token `displaced` if this connection is evicted.
     pub fn enter_as(self: &Arc<Self>, displaced: CancellationToken) -> LoginSlot {
-        let mut places = self.places();
+        let mut places = self.places.lock();
         let number = places.next;
         places.next += 1;
         places.taken.insert(number, displaced.clone());
@@ -61,7 +58,7 @@ impl Logins {
 
     /// Evicts the oldest connection. Returns false if there is none.
     pub(crate) fn displace_oldest(&self) -> bool {
-        self.places().taken.pop_first().inspect(|(_, oldest)| oldest.cancel()).is_some()
+        self.places.lock().taken.pop_first().inspect(|(_, oldest)| oldest.cancel()).is_some()
     }
 }
 
@@ -73,7 +70,7 @@ impl LoginSlot {
 
     /// Removes the connection from `Logins` without closing it.
     pub(crate) fn leave(&self) {
-        self.logins.places().taken.remove(&self.number);
+        self.logins.places.lock().taken.remove(&self.number);
     }
 }
 
@@ -99,6 +96,6 @@ mod tests {
         let fourth = logins.enter();
         assert!(!third.displaced.is_cancelled() && !fourth.displaced.is_cancelled());
         drop((first, third, fourth));
-        assert!(logins.places().taken.is_empty());
+        assert!(logins.places.lock().taken.is_empty());
     }
 }

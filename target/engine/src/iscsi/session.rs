@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Wake;
 use std::time::{Instant, SystemTime};
 
@@ -11,6 +11,7 @@ use lunkeep_common::login::target_side::{Authentication, LoginRefusal};
 use lunkeep_common::name::{Cid, InitiatorPort, TargetPort, Tsih};
 use lunkeep_common::pdu::{RawPdu, ScsiCommand};
 use lunkeep_common::scsi::Lun;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -186,24 +187,20 @@ impl SessionHandle {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Session> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machine.lock()
     }
 
     pub(crate) fn links(&self) -> MutexGuard<'_, Vec<Arc<Link>>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+        self.links.lock()
     }
 
     pub(super) fn pumping(&self) -> MutexGuard<'_, ()> {
-        self.pumping.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn credentials(&self) -> MutexGuard<'_, Vec<Option<ChapCredentials>>> {
-        self.credentials.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pumping.lock()
     }
 
     /// Records the credentials of a joining connection.
     pub(crate) fn add_credentials(&self, proof: Option<ChapCredentials>) {
-        let mut credentials = self.credentials();
+        let mut credentials = self.credentials.lock();
         if !credentials.contains(&proof) {
             credentials.push(proof);
         }
@@ -211,40 +208,40 @@ impl SessionHandle {
 
     /// Whether the credentials of all its connections satisfy this policy.
     pub(crate) fn satisfies(&self, authentication: &Authentication) -> bool {
-        self.credentials().iter().all(|proof| authentication.accepts(proof.as_ref()))
+        self.credentials.lock().iter().all(|proof| authentication.accepts(proof.as_ref()))
     }
 
     /// Like [`Self::satisfies`], but a user's secret may have changed since the login.
     pub(crate) fn has_users_of(&self, authentication: &Authentication) -> bool {
         let Authentication::Chap(policy) = authentication else { return true };
         let is_user = |proof: &ChapCredentials| policy.accounts.iter().any(|own| own.name == proof.name);
-        self.credentials().iter().all(|proof| proof.as_ref().is_some_and(is_user))
+        self.credentials.lock().iter().all(|proof| proof.as_ref().is_some_and(is_user))
     }
 
     /// One flag for each LUN that the session has lost or may no longer write. It becomes true when the
     /// session's earlier writes to that LUN have ended.
     pub(crate) fn drains(&self) -> MutexGuard<'_, Vec<watch::Receiver<bool>>> {
-        let mut drains = self.drains.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut drains = self.drains.lock();
         drains.retain(|ended| !*ended.borrow());
         drains
     }
 
     /// Records the source address of a joining connection, for as long as `peer` is alive.
     pub(crate) fn add_peer(&self, peer: &Arc<Peer>) {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         peers.retain(|peer| peer.strong_count() > 0);
         peers.push(Arc::downgrade(peer));
     }
 
     /// The source addresses of its current and joining connections.
     pub(crate) fn peers(&self) -> Vec<IpAddr> {
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.lock();
         peers.iter().filter_map(Weak::upgrade).map(|peer| peer.address.ip()).collect()
     }
 
     /// The LUNs and rights of the session. Change them only under the topology lock.
     pub(crate) fn grant(&self) -> MutexGuard<'_, Grant> {
-        self.grant.lock().unwrap_or_else(PoisonError::into_inner)
+        self.grant.lock()
     }
 
     /// Number of logged-in connections.

@@ -1,11 +1,12 @@
 //! The sessions of a server: by nexus, by initiator port, by TSIH (RFC 7143 §4.4.3, §6.3.5).
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::login::target_side::LoginRefusal;
 use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort, Tsih};
+use parking_lot::Mutex;
 
 use super::session::SessionHandle;
 use crate::device::NexusId;
@@ -55,7 +56,7 @@ impl Sessions {
 
     /// The disks last seen by each nexus that is logged in or may log in again.
     pub(crate) fn known_disks(&self) -> KnownDisks {
-        let tables = self.tables();
+        let tables = self.tables.lock();
         let (mut nexuses, present): (BTreeMap<_, _>, _) =
             (tables.absent.iter().collect(), tables.by_key.clone());
         drop(tables);
@@ -69,7 +70,7 @@ impl Sessions {
 
     /// For each initiator logged in to `target`, the disks that it may access without a rescan.
     pub(crate) fn disks_in_use(&self, target: &IscsiName) -> BTreeMap<String, Disks> {
-        let (present, mut using) = (self.tables().by_key.clone(), BTreeMap::<_, Disks>::new());
+        let (present, mut using) = (self.tables.lock().by_key.clone(), BTreeMap::<_, Disks>::new());
         for ((initiator, _), session) in present.iter().filter(|((_, to), _)| to.name == *target) {
             using.entry(initiator.name.to_string()).or_default().extend(session.view.now().usable_disks());
         }
@@ -80,24 +81,20 @@ impl Sessions {
     /// are affected.
     pub(crate) fn learn(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
         if !news.is_empty() {
-            let absent = &mut self.tables().absent;
+            let absent = &mut self.tables.lock().absent;
             learn(absent.iter(), target, news).into_iter().for_each(|(key, disks)| absent.keep(key, disks));
         }
     }
 
     /// Lets the initiators that know the disk `old` use `new` without a rescan.
     pub(crate) fn replace_disk(&self, old: u64, new: u64) {
-        self.tables().absent.replace_disk(old, new);
+        self.tables.lock().absent.replace_disk(old, new);
         self.all().iter().for_each(|session| session.view.replace_disk(old, new));
     }
 
     /// The number of LUNs that sessions have yet to scan.
     pub(crate) fn unscanned(&self) -> usize {
         self.all().iter().map(|session| session.view.unscanned()).sum()
-    }
-
-    fn tables(&self) -> MutexGuard<'_, Tables> {
-        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds the session that `make` builds, unless its nexus already has one. `key` is `None` for discovery
@@ -109,7 +106,7 @@ impl Sessions {
         reinstates: bool,
         make: impl FnOnce(NexusId, Tsih) -> SessionHandle,
     ) -> Admission {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         if let Some(present) = key.as_ref().and_then(|key| tables.by_key.get(key)) {
             return Admission::Occupied(present.clone());
         }
@@ -150,7 +147,7 @@ impl Sessions {
     /// Releases this session's nexus, so that another session can use it.
     pub(super) fn release_nexus(&self, session: &SessionHandle) {
         let seen = session.view.now();
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         let had_nexus = tables.by_key.extract_if(|_, present| present.nexus == session.nexus).count() > 0;
         let (true, Some(target)) = (had_nexus, &session.target) else { return };
         let node = node_name_of(&session.initiator, target);
@@ -167,23 +164,23 @@ impl Sessions {
 
     pub(crate) fn remove(&self, session: &SessionHandle) {
         self.release_nexus(session);
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         if tables.by_nexus.remove(&session.nexus).is_some() {
             tables.by_tsih.remove(&session.tsih);
         }
     }
 
     pub(crate) fn of_nexus(&self, nexus: NexusId) -> Option<Arc<SessionHandle>> {
-        self.tables().by_nexus.get(&nexus).cloned()
+        self.tables.lock().by_nexus.get(&nexus).cloned()
     }
 
     /// The session with that handle, if it is open for that nexus.
     pub(crate) fn find(&self, key: &NexusKey, tsih: Tsih) -> Option<Arc<SessionHandle>> {
-        self.tables().by_key.get(key).filter(|session| session.tsih == tsih).cloned()
+        self.tables.lock().by_key.get(key).filter(|session| session.tsih == tsih).cloned()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<SessionHandle>> {
-        self.tables().by_nexus.values().cloned().collect()
+        self.tables.lock().by_nexus.values().cloned().collect()
     }
 }
 

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use lunkeep_common::login::chap::ChapAlgorithm;
 use lunkeep_common::login::offer::ValidOffer;
 use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::IscsiName;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -90,11 +91,11 @@ impl BoundPortal {
 
 impl Shared {
     pub(crate) fn portals(&self) -> Vec<BoundPortal> {
-        self.portals.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.portals.read().clone()
     }
 
     pub(crate) fn portals_mut(&self) -> RwLockWriteGuard<'_, Vec<BoundPortal>> {
-        self.portals.write().unwrap_or_else(PoisonError::into_inner)
+        self.portals.write()
     }
 
     pub(crate) fn new(
@@ -137,11 +138,11 @@ impl Shared {
     }
 
     pub(super) fn admits_discovery(&self, peer: IpAddr) -> bool {
-        self.discovery_sources.read().unwrap_or_else(PoisonError::into_inner).admits(peer)
+        self.discovery_sources.read().admits(peer)
     }
 
     pub(super) fn is_single_path(&self, initiator: &IscsiName) -> bool {
-        self.single_path.read().unwrap_or_else(PoisonError::into_inner).iter().any(|it| it.matches(initiator))
+        self.single_path.read().iter().any(|it| it.matches(initiator))
     }
 
     pub(super) fn transport(&self) -> Weak<dyn Transport> {
@@ -151,11 +152,11 @@ impl Shared {
     /// Locks the topology for reading. The lock order is session, then topology, so do not lock a session
     /// while holding this guard.
     pub(crate) fn topology(&self) -> RwLockReadGuard<'_, Topology> {
-        self.topology.read().unwrap_or_else(PoisonError::into_inner)
+        self.topology.read()
     }
 
     /// Locks the topology for writing. Do not lock a session while holding the guard.
     pub(crate) fn topology_mut(&self) -> RwLockWriteGuard<'_, Topology> {
-        self.topology.write().unwrap_or_else(PoisonError::into_inner)
+        self.topology.write()
     }
 }

@@ -7,14 +7,15 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use lunkeep_common::name::{Cid, Tsih};
 use lunkeep_common::pdu::wire::padding;
 use lunkeep_common::pdu::{Digests, RawPdu, TargetPdu};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::device::reservation::{Relation, Reservation};
@@ -100,10 +101,6 @@ impl Default for Tap {
 }
 
 impl Tap {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn is_on(&self) -> bool {
         self.on.load(Ordering::Relaxed)
     }
@@ -127,7 +124,7 @@ impl Tap {
     }
 
     fn keep(&self, from_initiator: bool, cid: Cid, route: Route, bytes: Bytes, standing: Option<Standing>) {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         if !self.is_on() {
             return;
         }
@@ -143,7 +140,7 @@ impl Tap {
     }
 
     fn end(&self) {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         self.on.store(false, Ordering::Relaxed);
         *kept = Kept::default();
     }
@@ -167,17 +164,13 @@ type Source = (Arc<Tap>, watch::Receiver<bool>);
 pub(crate) struct Traces(Mutex<Vec<Open>>);
 
 impl Traces {
-    fn open(&self) -> MutexGuard<'_, Vec<Open>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the session's active trace, or starts one on the session that `find` returns.
     fn of(
         self: &Arc<Self>,
         tsih: Tsih,
         find: impl FnOnce() -> Option<Source>,
     ) -> Result<Option<Source>, TooManyTraces> {
-        let mut open = self.open();
+        let mut open = self.0.lock();
         if let Some(own) = open.iter_mut().find(|open| open.tsih == tsih) {
             own.last_polled = Instant::now();
             return Ok(Some((own.tap.clone(), own.closed.clone())));
@@ -200,7 +193,7 @@ impl Traces {
 
     /// Whether a client still polls the session's trace. Stops the trace if it has been idle too long.
     fn is_wanted(&self, tsih: Tsih) -> bool {
-        let mut open = self.open();
+        let mut open = self.0.lock();
         let Some(at) = open.iter().position(|open| open.tsih == tsih) else { return false };
         let wanted = open.get(at).is_some_and(|own| own.last_polled.elapsed() < IDLE_TIMEOUT);
         if !wanted {
@@ -232,7 +225,7 @@ impl Traces {
         // Read `closed` before the buffer, so that a result with `ended` set includes the session's last
         // PDUs.
         let ended = *closed.borrow();
-        let kept = tap.kept();
+        let kept = tap.kept.lock();
         let pdus = kept.pdus.iter().filter(|pdu| pdu.number > after).cloned().collect();
         Ok(Some(Traced { pdus, last: *tap.last.borrow(), ended }))
     }

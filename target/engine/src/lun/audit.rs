@@ -1,9 +1,10 @@
 //! Writes the audit trail from a queue, so that a hung file does not hold up reservation commands.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -58,7 +59,7 @@ impl Audit {
     /// Queues an entry.
     pub(crate) fn append(self: &Arc<Self>, event: ReservationEvent, outcome: Result<(), FenceFailure>) {
         let (writing, written) = watch::channel(());
-        let mut backlog = self.lock();
+        let mut backlog = self.backlog.lock();
         if backlog.entries.len() < BACKLOG_MAX {
             backlog.entries.push_back(Entry { time: SystemTime::now(), event, outcome, _writing: writing });
         } else {
@@ -75,14 +76,14 @@ impl Audit {
     /// Waits briefly for the queued entries to be written. The timeout runs from when the queue became
     /// non-empty, so a hung audit file does not delay every later command.
     pub(crate) async fn written(&self) {
-        let Some((mut written, deadline)) = self.lock().last.clone() else { return };
+        let Some((mut written, deadline)) = self.backlog.lock().last.clone() else { return };
         let _ = timeout_at(deadline, written.changed()).await;
     }
 
     fn write_backlog(&self) {
         let lun = &self.lun;
         loop {
-            let mut backlog = self.lock();
+            let mut backlog = self.backlog.lock();
             let (count, next) = (std::mem::take(&mut backlog.dropped), backlog.entries.pop_front());
             backlog.since.take_if(|_| next.is_none());
             drop(backlog);
@@ -94,9 +95,5 @@ impl Audit {
                 tracing::error!(%lun, %error, "a reservation change is missing from the audit trail");
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Backlog> {
-        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

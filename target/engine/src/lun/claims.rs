@@ -1,7 +1,7 @@
 //! Serves a LUN's claim metadata area, which records the cluster node that has claimed the LUN, from a
 //! separate backend. Keeps the SCSI state machine's copy of the claim up to date.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use lunkeep_common::claim_format::{ClaimSupport, Layout};
 
@@ -115,7 +115,7 @@ pub(super) async fn perform(
 /// Gives the LUN a new content ID. When the LUN's data is replaced, call this before initiators can access
 /// the new data. Blocks.
 pub(crate) fn renew_content(unit: &Unit) -> Result<(), StoreError> {
-    let _renewing = unit.renewing_content.lock().unwrap_or_else(PoisonError::into_inner);
+    let _renewing = unit.renewing_content.lock();
     let id = renew_content_id(unit.config.reservations.store.claims())?;
     unit.lock().set_content_id(id);
     unit.writers.clear();

@@ -1,8 +1,8 @@
 //! Drains: waiting for a task's I/O in flight to end, as aborts and fences must.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::device::TaskId;
@@ -20,7 +20,7 @@ impl Drains {
     /// so that the task cannot end before the waiter is registered.
     pub(super) fn wait_for(&self, task: TaskId) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         waiting.push((task, sender));
         self.any.store(true, Ordering::Relaxed);
         receiver
@@ -34,7 +34,7 @@ impl Drains {
         if !self.any() {
             return;
         }
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         for (_, sender) in waiting.extract_if(.., |(waited, _)| *waited == task) {
             // Ignore a dropped receiver: a waiter that timed out reports the timeout itself.
             let _ = sender.send(());
@@ -44,7 +44,7 @@ impl Drains {
 
     /// Whether a drain is waiting for `task`.
     pub(super) fn awaits(&self, task: TaskId) -> bool {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|(waited, _)| *waited == task)
+        self.waiting.lock().iter().any(|(waited, _)| *waited == task)
     }
 
     /// Whether a drain is pending. May miss a drain that has just begun.

@@ -14,10 +14,12 @@
 //! writes itself. Only a [`Finding`] blocks requests.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
 
 use crate::image::DiskError;
 
@@ -198,7 +200,7 @@ pub(crate) struct Maintenance(Arc<Health>);
 
 impl Drop for Maintenance {
     fn drop(&mut self) {
-        let mut inner = self.0.lock();
+        let mut inner = self.0.inner.lock();
         inner.maintaining -= 1;
         inner.generation += 1;
     }
@@ -240,7 +242,7 @@ impl Health {
     /// [`observe`](Self::observe).
     pub fn admit(self: &Arc<Self>, io: Io) -> Result<InFlight, DiskError> {
         if !self.allows(io) {
-            let error = io::Error::other(self.lock().finding.reason.clone());
+            let error = io::Error::other(self.inner.lock().finding.reason.clone());
             return Err(if io == Io::Read { DiskError::Read(error) } else { DiskError::Write(error) });
         }
         let slot = self.slot.load(Relaxed);
@@ -276,13 +278,13 @@ impl Health {
 
     /// The LUN and its image, for log lines. Empty if no monitor has set it.
     pub(crate) fn label(&self) -> String {
-        self.lock().label.clone()
+        self.inner.lock().label.clone()
     }
 
     #[cold]
     fn record(&self, io: Io, state: State, error: &dyn std::fmt::Display) {
         let now = Instant::now();
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         match &mut inner.errors[io as usize] {
             Some(seen) if seen.state == state => seen.last = now,
             seen => {
@@ -292,21 +294,17 @@ impl Health {
         }
         self.failing.fetch_or(io.bit(), Relaxed);
     }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Methods for the background health monitor.
 impl Health {
     pub fn set_label(&self, label: String) {
-        self.lock().label = label;
+        self.inner.lock().label = label;
     }
 
     /// Suspends file checks until the guard is dropped.
     pub(crate) fn maintenance(self: &Arc<Self>) -> Maintenance {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.maintaining += 1;
         inner.generation += 1;
         Maintenance(self.clone())
@@ -314,7 +312,7 @@ impl Health {
 
     /// A counter that changes with each maintenance operation; `None` while maintenance is in progress.
     pub fn generation(&self) -> Option<u64> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         (inner.maintaining == 0).then_some(inner.generation)
     }
 
@@ -329,7 +327,7 @@ impl Health {
     /// Stores the result of a health check that began at `generation`. Discards it if maintenance on the
     /// image has started since then, or if all I/O is already blocked.
     pub fn set_finding(&self, generation: u64, finding: Finding) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.generation == generation && inner.finding.block != Block::Everything {
             self.blocked.store(finding.block.mask(), Relaxed);
             inner.finding = finding;
@@ -338,12 +336,12 @@ impl Health {
 
     /// The current result of the health monitor's checks.
     pub fn finding(&self) -> Finding {
-        self.lock().finding.clone()
+        self.inner.lock().finding.clone()
     }
 
     /// Clears all errors and findings, after the image was reopened or replaced.
     pub fn reset(&self) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         (inner.errors, inner.finding) = Default::default();
         self.blocked.store(0, Relaxed);
         self.failing.store(0, Relaxed);
@@ -351,13 +349,13 @@ impl Health {
 
     /// The health as of the last sample.
     pub fn report(&self) -> Report {
-        self.lock().report.clone()
+        self.inner.lock().report.clone()
     }
 
     /// Re-evaluates the health; call it about once a second. Returns the new report if it differs from the
     /// last.
     pub fn sample(&self, now: Instant) -> Option<Report> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let stalled = self
             .stalled(&mut inner, now)
             .map(|io| format!("a {} has not completed within {} seconds", io.name(), STALL_AFTER.as_secs()));

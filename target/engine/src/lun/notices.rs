@@ -3,8 +3,10 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::device::TaskId;
 use crate::device::reservation::Record;
@@ -39,7 +41,7 @@ impl fmt::Debug for Notices {
 impl Notices {
     /// Locks the queue. Lock order: this queue, then the SCSI state machine.
     pub(super) fn lock(&self) -> MutexGuard<'_, VecDeque<Pending>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     /// The reservation record from another gateway that `task` is applying, or `None` if `task` is an
@@ -59,6 +61,6 @@ impl Notices {
     pub(super) fn await_newer(&self, ticket: Version) {
         let is_missing =
             |pending: &mut VecDeque<Pending>| pending.back().is_none_or(|last| last.ticket.0 <= ticket.0);
-        drop(self.arrived.wait_timeout_while(self.lock(), ARRIVAL_TIMEOUT, is_missing));
+        self.arrived.wait_while_for(&mut self.lock(), is_missing, ARRIVAL_TIMEOUT);
     }
 }

@@ -8,7 +8,9 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::mem::ManuallyDrop;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
+
 use std::task::{Poll, Waker};
 
 /// Whether a range is locked shared or exclusively.
@@ -112,7 +114,7 @@ impl RangeLock {
     }
 
     fn enqueue(&self, range: Range<u64>, mode: Mode) -> (RangeGuard<'_>, bool) {
-        let mut entries = self.entries();
+        let mut entries = self.0.lock();
         let entry = entries.next(range, mode);
         let is_free = entry.blockers == 0;
         (RangeGuard { lock: self, ticket: entries.push(entry) }, is_free)
@@ -124,7 +126,7 @@ impl RangeLock {
         ranges: impl ExactSizeIterator<Item = Option<(Range<u64>, Mode)>>,
     ) -> Vec<RangeGuard<'_>> {
         let mut guards = Vec::with_capacity(ranges.len());
-        let mut entries = self.entries();
+        let mut entries = self.0.lock();
         for (range, mode) in ranges.map_while(|range| range) {
             let entry = entries.next(range, mode);
             if entry.blockers > 0 {
@@ -138,22 +140,18 @@ impl RangeLock {
     /// Drops guards of this lock, locking it only once.
     pub(super) fn release(&self, guards: Vec<RangeGuard<'_>>) {
         let mut wakers = Vec::new();
-        let mut entries = self.entries();
+        let mut entries = self.0.lock();
         for guard in guards.into_iter().map(ManuallyDrop::new) {
             entries.remove(guard.ticket, &mut wakers);
         }
         drop(entries);
         wakers.into_iter().for_each(Waker::wake);
     }
-
-    fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl RangeGuard<'_> {
     fn poll_free(&self, waker: &Waker) -> Poll<()> {
-        let mut entries = self.lock.entries();
+        let mut entries = self.lock.0.lock();
         match entries.position(self.ticket).map(|at| &mut entries.queue[at]) {
             Some(entry) if entry.blockers > 0 => {
                 entry.waker = Some(waker.clone());
@@ -167,7 +165,7 @@ impl RangeGuard<'_> {
 impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
         let mut wakers = Vec::new();
-        self.lock.entries().remove(self.ticket, &mut wakers);
+        self.lock.0.lock().remove(self.ticket, &mut wakers);
         wakers.into_iter().for_each(Waker::wake);
     }
 }
@@ -228,6 +226,6 @@ mod tests {
         guards.remove(1);
         assert_eq!(free(&guards), [true, true]);
         drop(guards);
-        assert!(lock.entries().queue.is_empty() && lock.entries().waiting == 0);
+        assert!(lock.0.lock().queue.is_empty() && lock.0.lock().waiting == 0);
     }
 }

@@ -1,9 +1,10 @@
 //! Persists the reservation record of a logical unit.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::config::ReservationConfig;
@@ -61,7 +62,7 @@ impl RecordKeeper {
                 if record.lost {
                     tracing::warn!(lun = %self.place, "{LOST}");
                 }
-                *self.stored() = (ticket, record.clone());
+                *self.stored.lock() = (ticket, record.clone());
                 // Mark the loaded version as pending, since other gateways might not enforce it yet. While a
                 // version is pending, status queries normally show the previous record. No previous record is
                 // known here, so show the loaded record.
@@ -70,19 +71,15 @@ impl RecordKeeper {
             }
             Err(LunStateError::Damaged { error, ticket }) => {
                 tracing::error!(lun = %self.place, %error, "{LOST}");
-                *self.stored() = (ticket, Record::lost());
+                *self.stored.lock() = (ticket, Record::lost());
                 Ok(Record::lost())
             }
             Err(error) => Err(error),
         }
     }
 
-    fn stored(&self) -> MutexGuard<'_, (Version, Record)> {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn ticket(&self) -> Version {
-        self.stored().0
+        self.stored.lock().0
     }
 
     /// Waits until no write is in progress, including one whose command has already failed.
@@ -93,7 +90,7 @@ impl RecordKeeper {
     /// The deadline for persisting the reservation change of `task`. If the task first had to drain I/O for a
     /// fence, that time counts towards `limit`.
     pub(super) fn record_deadline(&self, task: TaskId, limit: Duration) -> Instant {
-        let fence = *self.fence.lock().unwrap_or_else(PoisonError::into_inner);
+        let fence = *self.fence.lock();
         let now = Instant::now();
         let deadline = fence.filter(|(of, _)| *of == task).map_or(now + limit, |(_, deadline)| deadline);
         deadline.max(now + RECORD_TIME_MIN)
@@ -101,8 +98,8 @@ impl RecordKeeper {
 
     /// Whether `self` has loaded the reservation record that `earlier` last loaded or wrote.
     pub(crate) fn follows(&self, earlier: &Self) -> bool {
-        let (version, record) = earlier.stored().clone();
-        let (own_version, own) = &*self.stored();
+        let (version, record) = earlier.stored.lock().clone();
+        let (own_version, own) = &*self.stored.lock();
         // A copy of the state can reach the same version through other changes.
         *own_version == version && (*own == record || !own.may_have_registrations())
     }
@@ -126,13 +123,13 @@ impl RecordKeeper {
     /// are not notified, since fault injection assumes a single gateway. Blocks.
     pub(crate) fn replace(&self, record: &Record) -> Result<(), LunStateError> {
         let ticket = self.config.store.compare_and_swap(self.ticket(), record)?;
-        *self.stored() = (ticket, record.clone());
+        *self.stored.lock() = (ticket, record.clone());
         Ok(())
     }
 
     /// Updates the cached reservation record after a change from another gateway has been applied.
     pub(super) fn followed(&self, ticket: Version, record: Record) {
-        *self.stored() = (ticket, record);
+        *self.stored.lock() = (ticket, record);
     }
 
     /// Stores the reservation record. Blocks until it is durable and enforced by every gateway that can still
@@ -165,7 +162,7 @@ impl RecordKeeper {
         let ticket = ticket.ok_or(FenceFailure::Persist)?;
         // Update the cached record only if its version is unchanged: after a timeout, a newer record from
         // another gateway may already have been applied.
-        if let Some(mut stored) = Some(self.stored()).filter(|stored| stored.0 == expected) {
+        if let Some(mut stored) = Some(self.stored.lock()).filter(|stored| stored.0 == expected) {
             *stored = (ticket, record.clone());
         }
         if *timing.get_or_init(|| Arrival::InTime) == Arrival::Overdue {
@@ -214,7 +211,7 @@ impl RecordKeeper {
     ) -> Result<(), FenceFailure> {
         self.may_change()?;
         let Some(record) = persist else { return Ok(()) };
-        let stored = self.stored().clone();
+        let stored = self.stored.lock().clone();
         self.persist(stored, &record, change, timing, written)
     }
 }

@@ -4,8 +4,10 @@
 //! all gateways enforce it, which may be long after this gateway has applied it.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::audit::Audit;
 use super::config::ReservationConfig;
@@ -60,7 +62,7 @@ impl Reports {
     /// Reports and removes the changes that all gateways now enforce, and returns those still pending.
     fn pending(&self) -> MutexGuard<'_, Pending> {
         let enforced = self.enforced();
-        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.pending.lock();
         pending.records.retain(|(version, _)| version.0 > enforced);
         let due = pending.events.iter().take_while(|(version, ..)| version.0 <= enforced).count();
         pending.events.drain(..due).for_each(|(_, event, before)| self.emit(event, Ok(before)));

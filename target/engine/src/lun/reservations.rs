@@ -9,7 +9,7 @@
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use lunkeep_common::scsi::Status;
@@ -36,7 +36,7 @@ pub(crate) fn start_fence(unit: &Arc<Unit>, task: TaskId, fence: Fence, waits: W
     let Fence { aborted, event, .. } = fence;
     aborted.gone.iter().chain(&aborted.reading).for_each(|task| unit.drop_task(task));
     let deadline = unit.fence_deadline(task, unit.context.drain_timeout);
-    *unit.keeper.fence.lock().unwrap_or_else(PoisonError::into_inner) = Some((task, deadline));
+    *unit.keeper.fence.lock() = Some((task, deadline));
     // Drain without a deadline when applying another gateway's reservation change, which cannot be refused.
     let deadline = unit.keeper.notices.of(task).is_none().then_some(deadline);
     let unit = unit.clone();

@@ -6,9 +6,9 @@
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -59,12 +59,12 @@ impl State {
 
 impl Throttle {
     pub(crate) fn limits(&self) -> IoLimits {
-        self.lock().limits
+        self.state.lock().limits
     }
 
     /// Applies new limits, also to the requests that are waiting.
     pub(crate) fn set(&self, limits: IoLimits) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.limits != limits {
             *state = State { limits, empty_at: [None; 2] };
             self.enabled.store(limits != IoLimits::default(), Ordering::Relaxed);
@@ -81,13 +81,9 @@ impl Throttle {
         let _head = self.head.lock().await;
         loop {
             let changed = self.changed.notified();
-            let Err(retry_at) = self.lock().admit(bytes, Instant::now()) else { return };
+            let Err(retry_at) = self.state.lock().admit(bytes, Instant::now()) else { return };
             drop(tokio::time::timeout_at(retry_at, changed).await);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
+use std::sync::{Arc, Once, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::task::JoinHandle;
 
@@ -260,7 +261,7 @@ impl Unit {
     pub(crate) fn lock(&self) -> MutexGuard<'_, LogicalUnit> {
         // The state machine is not expected to panic. If it does, continue with the state after its last
         // complete step.
-        let mut unit = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unit = self.state.lock();
         unit.set_access(self.keeper.access());
         unit
     }
@@ -419,7 +420,7 @@ impl Unit {
     /// The deadline for the fencing command `task`. The first call for a task sets it to `limit` from now,
     /// and later calls return the same deadline.
     pub(crate) fn fence_deadline(&self, task: TaskId, limit: Duration) -> Instant {
-        let mut deadline = self.deadline.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deadline = self.deadline.lock();
         match *deadline {
             Some((of, until)) if of == task => until,
             _ => deadline.insert((task, Instant::now() + limit)).1,

@@ -7,11 +7,12 @@
 //! The list is stored in the background, so no write waits for the state directory.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::opcode_table::{OpcodeSet, Operation};
+use parking_lot::Mutex;
 
 use crate::backend::pool::Pool;
 use crate::device::{LogicalUnit, Step, TaskId};
@@ -68,12 +69,8 @@ impl Writers {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<IscsiName>> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn names(&self) -> BTreeSet<IscsiName> {
-        self.lock().clone()
+        self.names.lock().clone()
     }
 
     /// Takes note of a command that `device` has begun with `step`, and returns whether it is a write. The
@@ -99,7 +96,7 @@ impl Writers {
 
     pub(super) fn add(self: &Arc<Self>, initiator: &IscsiName) {
         self.set_away(initiator, false);
-        let mut names = self.lock();
+        let mut names = self.names.lock();
         if names.contains(initiator) {
             return;
         }
@@ -125,13 +122,13 @@ impl Writers {
     }
 
     fn remove(self: &Arc<Self>, initiator: &IscsiName) {
-        if self.lock().remove(initiator) {
+        if self.names.lock().remove(initiator) {
             self.save();
         }
     }
 
     pub(crate) fn clear(self: &Arc<Self>) {
-        if !std::mem::take(&mut *self.lock()).is_empty() {
+        if !std::mem::take(&mut *self.names.lock()).is_empty() {
             self.save();
         }
     }
@@ -139,7 +136,7 @@ impl Writers {
     fn save(self: &Arc<Self>) {
         let this = self.clone();
         self.threads.spawn(move || {
-            let mut saved = this.saved.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut saved = this.saved.lock();
             let names = this.names();
             if names != *saved {
                 match this.store.save_writers(&names) {

@@ -7,13 +7,14 @@ use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
 use tokio::runtime::Handle;
 
@@ -96,7 +97,7 @@ impl Shared {
     }
 
     pub(super) fn spawn(self: &Arc<Self>, task: Task) {
-        self.incoming.lock().unwrap_or_else(PoisonError::into_inner).push(task);
+        self.incoming.lock().push(task);
         self.wake_by_ref();
     }
 
@@ -175,7 +176,7 @@ impl EventLoop {
     }
 
     fn poll_tasks(&mut self) {
-        self.tasks.extend(self.shared.incoming.lock().unwrap_or_else(PoisonError::into_inner).drain(..));
+        self.tasks.extend(self.shared.incoming.lock().drain(..));
         DEFERRED.set(Some(std::mem::take(&mut self.calls)));
         let context = &mut Context::from_waker(&self.waker);
         // Keep polling after a panic: `FuturesUnordered` drops the task that panicked and stays usable.

@@ -2,8 +2,8 @@
 
 use std::io;
 use std::num::NonZeroUsize;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::handle::Reactor;
@@ -33,7 +33,7 @@ impl Reactors {
     /// Adds a connection to the event loop with the fewest connections. If every loop has a connection,
     /// starts a new loop for it where possible.
     pub(crate) fn register(&self, stream: std::net::TcpStream) -> io::Result<Socket> {
-        let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut others = self.others.lock();
         let least = others.iter().fold(&self.first, |least, other| {
             if other.shared().sockets.len() < least.shared().sockets.len() { other } else { least }
         });

@@ -1,11 +1,12 @@
 //! The readiness flags of an event loop's sockets. Only the loop's own tasks wait on these sockets, so a flag
 //! is never set and cleared concurrently.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use rustix::event::epoll::{self, EventFlags};
 
@@ -34,19 +35,15 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    fn lock(&self) -> MutexGuard<'_, FxHashMap<u64, Arc<Readiness>>> {
-        self.by_token.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Allocates the epoll token and the readiness flags for a new socket. Tokens start at 1.
     pub(super) fn add(&self) -> (u64, Arc<Readiness>) {
         let (token, readiness) = (self.last_token.fetch_add(1, Relaxed) + 1, Arc::default());
-        self.lock().insert(token, Arc::clone(&readiness));
+        self.by_token.lock().insert(token, Arc::clone(&readiness));
         (token, readiness)
     }
 
     pub(super) fn remove(&self, token: u64) {
-        self.lock().remove(&token);
+        self.by_token.lock().remove(&token);
     }
 
     pub(super) fn record_commands(&self, token: u64, is_serial: bool) {
@@ -55,7 +52,7 @@ impl Sockets {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.lock().len()
+        self.by_token.lock().len()
     }
 
     /// Whether the only active initiator waits for each response before it sends the next command.
@@ -64,7 +61,7 @@ impl Sockets {
     }
 
     pub(super) fn dispatch(&self, events: &[epoll::Event]) {
-        let sockets = self.lock();
+        let sockets = self.by_token.lock();
         for &epoll::Event { flags, data, .. } in events {
             let Some(socket) = sockets.get(&data.u64()) else { continue };
             let has_failed = flags.intersects(EventFlags::ERR | EventFlags::HUP);

@@ -7,8 +7,10 @@
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::event_loop::{Call, EventLoop};
 use crate::tasks;
@@ -60,15 +62,11 @@ pub(super) fn start(event_loop: Box<EventLoop>) -> io::Result<()> {
     let state = State { slot: None, sequence: 0, standby, hung: Vec::new(), has_ended: false };
     let watchdog = Arc::new(Watchdog { state: Mutex::new(state), woken: Condvar::new() });
     watchdog.spawn(Some(event_loop))?;
-    watchdog.start_standby(&mut watchdog.lock());
+    watchdog.start_standby(&mut watchdog.state.lock());
     Ok(())
 }
 
 impl Watchdog {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Spawns a leader thread to run `event_loop`, or a standby thread if `event_loop` is `None`.
     fn spawn(self: &Arc<Self>, mut event_loop: Option<Box<EventLoop>>) -> io::Result<()> {
         let watchdog = self.clone();
@@ -106,7 +104,7 @@ impl Watchdog {
                 }
             }
         }
-        self.lock().has_ended = true;
+        self.state.lock().has_ended = true;
         self.woken.notify_all();
         false
     }
@@ -120,7 +118,7 @@ impl Watchdog {
         is_alone: bool,
     ) -> Result<Box<EventLoop>, bool> {
         let storage = call.storage();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Standby::MissingSince(since) = state.standby
             && state.hung.len() < HUNG_MAX
             && since.elapsed() > REPLACE_AFTER
@@ -143,7 +141,7 @@ impl Watchdog {
         // Ignore a panic in the call. Unwinding drops the call's completion handle, which fails the I/O
         // request.
         drop(catch_unwind(AssertUnwindSafe(|| call.run(is_alone))));
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.sequence == sequence
             && let Some((event_loop, _)) = state.slot.take()
         {
@@ -160,11 +158,10 @@ impl Watchdog {
     /// Waits until the leader thread hangs in a call, then takes over its event loop. Returns `None` when the
     /// loop has ended.
     fn watch(&self) -> Option<Box<EventLoop>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         loop {
             let sequence = state.sequence;
-            let ticked = self.woken.wait_timeout_while(state, TICK, |state| !state.has_ended);
-            state = ticked.unwrap_or_else(PoisonError::into_inner).0;
+            self.woken.wait_while_for(&mut state, |state| !state.has_ended, TICK);
             if state.has_ended {
                 return None;
             }
@@ -179,7 +176,7 @@ impl Watchdog {
             }
             state.standby = Standby::Sleeping;
             let sleeps = |state: &mut State| state.standby == Standby::Sleeping && !state.has_ended;
-            state = self.woken.wait_while(state, sleeps).unwrap_or_else(PoisonError::into_inner);
+            self.woken.wait_while(&mut state, sleeps);
         }
     }
 }

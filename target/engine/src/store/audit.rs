@@ -11,9 +11,9 @@
 use std::fs::OpenOptions;
 use std::io::{self, BufRead, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::files::descriptors::with_file;
@@ -82,7 +82,7 @@ impl AuditTrail {
     ) -> io::Result<()> {
         let mut line = serde_json::to_vec(&Line::new(now, event, outcome))?;
         line.push(b'\n');
-        let _one_at_a_time = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.writing.lock();
         let path = self.files.locate(&self.path);
         let len = path.metadata().map_or(0, |metadata| metadata.len());
         if len != 0 && len + line.len() as u64 > self.limit {
@@ -104,7 +104,7 @@ impl AuditTrail {
     /// Fails if a file exists but cannot be read.
     pub fn last(&self, limit: usize) -> io::Result<Vec<serde_json::Value>> {
         let mut lines = std::collections::VecDeque::new();
-        let _one_at_a_time = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.writing.lock();
         let newest = self.files.locate(&self.path).into_owned();
         for path in [newest.with_extension("1.jsonl"), newest] {
             let file = match std::fs::File::open(path) {

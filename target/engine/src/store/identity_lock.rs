@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
+use parking_lot::{Mutex, MutexGuard};
 use twox_hash::XxHash64;
 
 use super::identity::Naa;
@@ -97,7 +97,7 @@ impl Drop for IdentityLock {
 
 impl Locks {
     fn get() -> MutexGuard<'static, Self> {
-        let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = LOCKS.lock();
         if locks.file.is_none() {
             locks.file = open();
         }

@@ -4,7 +4,9 @@ use std::fs::{File, Metadata, OpenOptions, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 pub use self::aside::{Keep, aside_places};
 pub use self::location::{StateLocation, beside, has_place_beside, stands_alone};
@@ -186,13 +188,13 @@ impl LunFolder {
     pub fn release_lock(&self) {
         // If this fails, closing the file releases the lock.
         let _ = self.lock.unlock();
-        self.identity_locks.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.identity_locks.lock().clear();
     }
 
     /// Holds `locks` for as long as the directory's lock.
     #[doc(hidden)]
     pub fn hold(&self, locks: Vec<IdentityLock>) {
-        *self.identity_locks.lock().unwrap_or_else(PoisonError::into_inner) = locks;
+        *self.identity_locks.lock() = locks;
     }
 
     /// Whether the LUN was opened for writing. Only then is this directory certain to hold the LUN's

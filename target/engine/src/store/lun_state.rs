@@ -5,9 +5,10 @@
 //! share its reservation record, which they replace only by compare-and-swap.
 
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
+use parking_lot::Mutex;
 
 use super::claims::{ClaimStore, MemoryClaims};
 use super::error::StoreError;
@@ -293,11 +294,11 @@ impl LunStateStore for MemoryState {
     }
 
     fn load(&self) -> Result<(Record, Version), LunStateError> {
-        Ok(self.0.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        Ok(self.0.lock().clone())
     }
 
     fn compare_and_swap(&self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.lock();
         if kept.1 != expected {
             return Err(LunStateError::Replaced { expected: expected.0, found: kept.1.0 });
         }

@@ -23,10 +23,10 @@ mod tests;
 use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crc32c::{crc32c, crc32c_append};
 use lunkeep_common::claim_format::Layout;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::file::{AreaFile, HostAreaFile};
 use super::files::followed::FollowedFiles;
@@ -94,7 +94,7 @@ impl MetadataArea {
 
     /// Locks the state, after loading the file or undoing a failed write if necessary.
     fn settled(&self) -> Result<MutexGuard<'_, State>, DiskError> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         let State { content, stored } = &mut *state;
         match stored {
             Some(stored) if stored.status == Status::NotLoaded => *content = stored.load()?,
@@ -271,7 +271,7 @@ impl Disk for MetadataArea {
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> Result<bool, DiskError> {
         let needs_io = |stored: &Stored| matches!(stored.status, Status::NotLoaded | Status::InDoubt);
         match self.0.try_lock() {
-            Ok(state) if !state.stored.as_ref().is_some_and(needs_io) => {
+            Some(state) if !state.stored.as_ref().is_some_and(needs_io) => {
                 state.read(buf, offset).map(|()| true)
             }
             _ => Ok(false),

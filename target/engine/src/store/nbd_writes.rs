@@ -8,9 +8,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::error::StoreError;
@@ -102,7 +102,7 @@ impl WriteRecord {
     /// Adds `change` to the number of unanswered writes. If there has been none for `pause`, records that
     /// durably. Blocks.
     pub(crate) fn count(&self, change: isize, pause: Duration) -> io::Result<()> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if change != 0 {
             (state.in_flight, state.changed_at) = (state.in_flight + change, Instant::now());
         }

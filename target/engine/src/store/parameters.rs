@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 
 use lunkeep_common::name::IscsiName;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::error::StoreError;
@@ -51,11 +51,11 @@ pub struct MemoryParameters(Mutex<Option<SavedParameters>>);
 
 impl ParameterStore for MemoryParameters {
     fn load(&self) -> Result<Option<SavedParameters>, StoreError> {
-        Ok(self.0.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        Ok(self.0.lock().clone())
     }
 
     fn save(&self, parameters: &SavedParameters) -> Result<(), StoreError> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(parameters.clone());
+        *self.0.lock() = Some(parameters.clone());
         Ok(())
     }
 }

@@ -5,10 +5,10 @@
 //! any other. A marker file distinguishes a deleted record from one that never existed.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, Isid, PortalGroupTag, TargetPort};
 use lunkeep_common::scsi::persistent::{Key, ReservationType};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::claims::{ClaimStore, FileClaims};
@@ -52,19 +52,18 @@ impl FileState {
         Self { record, claims: Some(FileClaims::new(files, folder, naa)), unflushed }
     }
 
-    fn record(&self) -> MutexGuard<'_, RecordFile<FollowedFiles>> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the record has registrations, has lost them, or cannot be read.
     pub(super) fn may_have_registrations(&self) -> bool {
-        self.record().read().map_or(true, |found| found.is_some_and(|(_, it)| it.may_have_registrations()))
+        self.record
+            .lock()
+            .read()
+            .map_or(true, |found| found.is_some_and(|(_, it)| it.may_have_registrations()))
     }
 
     /// Allocates the record's files now, so that reservation commands work after the file system has filled
     /// up. Blocks.
     pub(crate) fn allocate(&self) {
-        if let Err(error) = self.record().allocate() {
+        if let Err(error) = self.record.lock().allocate() {
             tracing::warn!(%error, "cannot reserve space for the reservation record");
         }
     }
@@ -76,7 +75,7 @@ impl LunStateStore for FileState {
     }
 
     fn load(&self) -> Result<(Record, Version), LunStateError> {
-        self.record().load()
+        self.record.lock().load()
     }
 
     fn compare_and_swap(&self, expected: Version, record: &Record) -> Result<Version, LunStateError> {
@@ -89,7 +88,7 @@ impl LunStateStore for FileState {
         record: &Record,
         wanted: &dyn Fn() -> bool,
     ) -> Result<Option<Version>, LunStateError> {
-        self.record().swap_if(expected, record, wanted)
+        self.record.lock().swap_if(expected, record, wanted)
     }
 
     fn claims(&self) -> Option<&dyn ClaimStore> {

@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::error::StoreError;
@@ -82,10 +82,6 @@ struct State {
     is_synced: bool,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl UnflushedStore {
     pub(super) fn new(files: FollowedFiles, folder: &Path) -> Self {
         Self { files, folder: folder.into(), state: Mutex::default(), is_closed: AtomicBool::new(false) }
@@ -97,7 +93,7 @@ impl UnflushedStore {
     /// # Errors
     /// Fails if the record cannot be read, or is from a newer version.
     pub fn recover(&self, cache: Option<&WriteCache>) -> Result<Unflushed, StoreError> {
-        let mut guard = lock(&self.state);
+        let mut guard = self.state.lock();
         if let Some(state) = &*guard {
             return Ok(state.unflushed.clone());
         }
@@ -106,7 +102,7 @@ impl UnflushedStore {
             names.iter().flat_map(|it| IscsiName::foreign(it)).collect()
         };
         let mut unflushed = Unflushed { cached: parse(&kept.cached), lost: parse(&kept.lost) };
-        let is_known_lost = lock(&UNRECORDED_LOSSES).remove(&self.folder);
+        let is_known_lost = UNRECORDED_LOSSES.lock().remove(&self.folder);
         if is_known_lost || !cache.zip(kept.cache.as_ref()).is_some_and(|(now, then)| now.continues(then)) {
             unflushed.lost.append(&mut unflushed.cached);
         }
@@ -122,7 +118,7 @@ impl UnflushedStore {
 
     /// Replaces the record durably, unless the store is closed. Blocks.
     pub(crate) fn save(&self, unflushed: Unflushed, cache: Option<&WriteCache>) -> Result<(), StoreError> {
-        let mut guard = lock(&self.state);
+        let mut guard = self.state.lock();
         let Some(state) = guard.as_mut().filter(|_| !self.is_closed()) else { return Ok(()) };
         state.unflushed = unflushed;
         self.store(state, cache)
@@ -131,7 +127,7 @@ impl UnflushedStore {
     /// Records that the disk was closed, with all writes durable or else lost. Only the first call counts.
     /// Blocks.
     pub fn close(&self, is_flushed: bool) {
-        let mut guard = lock(&self.state);
+        let mut guard = self.state.lock();
         let Some(state) = guard.as_mut().filter(|_| !self.is_closed.swap(true, Ordering::AcqRel)) else {
             return;
         };
@@ -143,7 +139,7 @@ impl UnflushedStore {
             && let Err(error) = self.store(state, None)
         {
             tracing::warn!(%error, "cannot store the record of unflushed writes");
-            lock(&UNRECORDED_LOSSES).extend((!is_flushed).then(|| self.folder.clone()));
+            UNRECORDED_LOSSES.lock().extend((!is_flushed).then(|| self.folder.clone()));
         }
     }
 

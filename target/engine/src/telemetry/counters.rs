@@ -4,11 +4,12 @@
 //! on the data path. Sums are computed on demand and include removed units and closed sessions, so they never
 //! decrease. Latencies include the wait for memory and for a thread.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lunkeep_common::scsi::Status;
+use parking_lot::Mutex;
 
 use crate::device::MediaOp;
 
@@ -280,29 +281,25 @@ impl<C: Default, T: Default + Copy> Kept<C, T> {
     }
 }
 
-fn lock<T>(kept: &Mutex<T>) -> MutexGuard<'_, T> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Counters {
     /// Creates the counters for a new logical unit.
     pub(crate) fn for_unit(&self) -> Arc<UnitCounters> {
-        lock(&self.units).make(UnitCounters::totals, Totals::add)
+        self.units.lock().make(UnitCounters::totals, Totals::add)
     }
 
     /// Creates the counters for a new session.
     pub(crate) fn for_session(&self) -> Arc<SessionCounters> {
-        lock(&self.sessions).make(SessionCounters::totals, CommandTotals::add)
+        self.sessions.lock().make(SessionCounters::totals, CommandTotals::add)
     }
 
     /// The sum over all logical units.
     pub(crate) fn units(&self) -> Totals {
-        lock(&self.units).sum(UnitCounters::totals, Totals::add)
+        self.units.lock().sum(UnitCounters::totals, Totals::add)
     }
 
     /// The sum over all sessions.
     pub(crate) fn sessions(&self) -> CommandTotals {
-        lock(&self.sessions).sum(SessionCounters::totals, CommandTotals::add)
+        self.sessions.lock().sum(SessionCounters::totals, CommandTotals::add)
     }
 }
 
@@ -326,7 +323,7 @@ mod tests {
             assert_eq!((written.count, written.bytes, written.errors), (round, 512 * round, 0));
             assert_eq!((read.count, read.bytes, read.errors), (round, 0, round));
         }
-        assert_eq!(lock(&counters.units).live.len(), 1, "removed units are freed");
+        assert_eq!(counters.units.lock().live.len(), 1, "removed units are freed");
     }
 
     #[test]

@@ -2,9 +2,9 @@
 //! numbered consecutively from 1, so a reader can detect missed ones. Writers never wait for readers.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::ports::Ports;
@@ -94,10 +94,6 @@ impl Default for Events {
 }
 
 impl Events {
-    fn ring(&self) -> MutexGuard<'_, VecDeque<Event>> {
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds an event of the kind `health`.
     pub fn health_changed(&self, lun: impl ToString, text: String) {
         self.record(EventKind::Health, lun, "", text);
@@ -110,7 +106,7 @@ impl Events {
 
     /// Adds an event and assigns its number.
     pub fn add(&self, entry: Event) {
-        let mut ring = self.ring();
+        let mut ring = self.ring.lock();
         let number = self.last() + 1;
         if ring.len() == EVENTS_KEPT_MAX {
             // Routine events go first, so that frequent logins cannot displace a failover.
@@ -135,7 +131,7 @@ impl Events {
     /// The retained events after number `after`, oldest first.
     #[must_use]
     pub fn after(&self, after: u64) -> Vec<Event> {
-        self.ring().iter().filter(|entry| entry.number > after).cloned().collect()
+        self.ring.lock().iter().filter(|entry| entry.number > after).cloned().collect()
     }
 
     /// The number of the latest event; 0 if there is none.

@@ -1,7 +1,8 @@
 //! Rate-limits one kind of log message, so that a peer or a failing disk cannot fill the log.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::limits::LOG_LINES_PER_MINUTE_MAX;
 
@@ -21,7 +22,7 @@ struct Window {
 impl LogLimit {
     /// If a line may be logged now, returns the number of lines suppressed before it.
     pub fn admit(&self, now: Instant) -> Option<u64> {
-        let mut minute = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut minute = self.0.lock();
         if minute.begun.is_none_or(|begun| now.saturating_duration_since(begun) >= MINUTE) {
             (minute.begun, minute.lines) = (Some(now), 0);
         }

@@ -3,10 +3,10 @@
 //! Names are chosen by initiators. They are only displayed, and never decide anything.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort};
 use lunkeep_common::text::escape;
+use parking_lot::Mutex;
 
 use crate::device::Nexus;
 
@@ -94,17 +94,13 @@ struct Table {
 pub struct Ports(Mutex<Table>);
 
 impl Ports {
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn with<T>(
         &self,
         initiator: &InitiatorPort,
         target: &TargetPort,
         work: impl FnOnce(&mut Port) -> T,
     ) -> Option<T> {
-        self.table().ports.get_mut(&(initiator.clone(), target.clone())).map(work)
+        self.0.lock().ports.get_mut(&(initiator.clone(), target.clone())).map(work)
     }
 
     /// The port's name. One that has not logged in to this server is named after its iSCSI name.
@@ -130,7 +126,7 @@ impl Ports {
         alias: Option<&str>,
     ) -> Arrival {
         let mut name = Name::new(&initiator.name, alias);
-        let mut table = self.table();
+        let mut table = self.0.lock();
         let mut arrival = Arrival::New;
         let mut is_taken = false;
         for ((other, at), port) in &mut table.ports {
@@ -198,7 +194,7 @@ impl Ports {
 
     /// Records that a LUN no longer excludes any initiator.
     pub(crate) fn lift_fences(&self, lun: &str) {
-        for port in self.table().ports.values_mut() {
+        for port in self.0.lock().ports.values_mut() {
             port.fenced.remove(lun);
         }
     }
@@ -257,7 +253,7 @@ mod tests {
             ports.log_in(&passing, &target, None);
             ports.log_out(&passing, &target, Ending::Logout);
         }
-        assert_eq!(ports.table().ports.len(), PORTS_MAX);
+        assert_eq!(ports.0.lock().ports.len(), PORTS_MAX);
         assert_eq!(ports.name(&initiator("stays"), &target).node, "a");
     }
 }

@@ -5,12 +5,13 @@
 //! that logs out voluntarily has no writes to resume, and is forgotten.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -133,7 +134,7 @@ impl Savers {
     /// Registers a saver thread, and returns the queue on which it receives save requests.
     pub fn add(&self) -> Receiver<SaveRequest> {
         let (saver, requests) = sync_channel(REQUESTS_MAX);
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(saver);
+        self.0.lock().push(saver);
         requests
     }
 
@@ -152,7 +153,7 @@ impl Savers {
 
     fn request(&self) -> mpsc::Receiver<()> {
         let (done, saves) = mpsc::channel(1);
-        for saver in self.0.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for saver in self.0.lock().iter() {
             drop(saver.try_send(SaveRequest(done.clone())));
         }
         saves

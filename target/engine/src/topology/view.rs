@@ -1,10 +1,11 @@
 //! The LUNs that one session sees. They can change while it is logged in.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::Lun;
+use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::access::Grant;
 use super::known_disks::disk_of;
@@ -120,7 +121,7 @@ impl View {
 
     /// Prevents changes to the session's LUNs while the guard is held.
     pub(crate) fn hold(&self) -> RwLockReadGuard<'_, Arc<ViewState>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 
     /// Whether the session sees `unit`, or is still draining it after its removal.
@@ -133,7 +134,7 @@ impl View {
     /// units. They stay in `leaving` until [`View::forget`].
     pub(crate) fn change(&self, id: NexusId, nexus: &Nexus, grant: &Grant, served: &LunView) {
         let units = grant.view(served);
-        let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.write();
         let same = |a: &LunView, b: &LunView| {
             a.len() == b.len() && a.iter().zip(b).all(|((n, u), (m, v))| n == m && Arc::ptr_eq(u, v))
         };
@@ -167,7 +168,7 @@ impl View {
     }
 
     fn update(&self, change: impl FnOnce(&mut ViewState)) -> Arc<ViewState> {
-        let mut seen = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.write();
         change(Arc::make_mut(&mut seen));
         seen.clone()
     }

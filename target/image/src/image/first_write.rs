@@ -1,9 +1,10 @@
 //! Metadata updates that are deferred until a disk is first written.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use uuid::Uuid;
+
+use parking_lot::Mutex;
 
 use super::{BlockFile, DiskError};
 
@@ -32,7 +33,7 @@ impl FirstWrite {
         if !self.is_pending() {
             return Ok(());
         }
-        let mut sectors = self.sectors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sectors = self.sectors.lock();
         if !self.is_pending() {
             return Ok(());
         }

@@ -2,7 +2,9 @@
 //! in progress, but all callers that arrive during a sync share the next one.
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::DiskError;
 
@@ -66,7 +68,7 @@ struct Running<'a> {
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         let _ = self.round.outcome.set(Outcome::Poisoned);
-        self.gate.lock().running = false;
+        self.gate.state.lock().running = false;
         self.gate.changed.notify_all();
     }
 }
@@ -77,7 +79,7 @@ impl FlushGate {
     /// # Errors
     /// Returns the error of that `sync`.
     pub fn flush(&self, sync: impl FnOnce() -> Result<(), DiskError>) -> Result<(), DiskError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let round = Arc::clone(state.next.get_or_insert_default());
         loop {
             if let Some(outcome) = round.outcome.get() {
@@ -86,7 +88,7 @@ impl FlushGate {
             if !state.running {
                 break;
             }
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut state);
         }
         state.running = true;
         state.next = None;
@@ -95,10 +97,6 @@ impl FlushGate {
         let result = sync();
         let _ = running.round.outcome.set(Outcome::of(&result));
         result
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -138,7 +136,7 @@ mod tests {
             }
             // Wait until all eight threads are queued for the next sync. Each holds a reference to `next`, as
             // does the `FlushGate` itself.
-            while gate.lock().next.as_ref().map_or(0, Arc::strong_count) < 9 {
+            while gate.state.lock().next.as_ref().map_or(0, Arc::strong_count) < 9 {
                 thread::yield_now();
             }
             assert_eq!(

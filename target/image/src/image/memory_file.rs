@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use parking_lot::RwLock;
 
 use super::BlockFile;
 
@@ -33,22 +34,14 @@ impl MemoryFile {
     /// Bytes of memory that the content takes.
     #[must_use]
     pub fn allocated(&self) -> u64 {
-        PAGE.saturating_mul(u64::try_from(self.read().pages.len()).unwrap_or(u64::MAX))
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, Content> {
-        self.content.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, Content> {
-        self.content.write().unwrap_or_else(PoisonError::into_inner)
+        PAGE.saturating_mul(u64::try_from(self.content.read().pages.len()).unwrap_or(u64::MAX))
     }
 }
 
 impl Clone for MemoryFile {
     /// Copies the current content.
     fn clone(&self) -> Self {
-        Self { content: RwLock::new(self.read().clone()) }
+        Self { content: RwLock::new(self.content.read().clone()) }
     }
 }
 
@@ -111,12 +104,12 @@ impl Content {
 
 impl BlockFile for MemoryFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.read().len)
+        Ok(self.content.read().len)
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         let end = end_of(offset, buf.len())?;
-        let content = self.read();
+        let content = self.content.read();
         if end > content.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -137,7 +130,7 @@ impl BlockFile for MemoryFile {
     }
 
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        let mut content = self.write();
+        let mut content = self.content.write();
         let mut at = offset;
         for buf in bufs {
             let end = end_of(at, buf.len())?;
@@ -148,7 +141,7 @@ impl BlockFile for MemoryFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut content = self.write();
+        let mut content = self.content.write();
         if len < content.len {
             let end = content.len.next_multiple_of(PAGE);
             content.clear(len..end);
@@ -166,7 +159,7 @@ impl BlockFile for MemoryFile {
     }
 
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {
-        let mut content = self.write();
+        let mut content = self.content.write();
         let end = range.end.min(content.len);
         if range.start < end {
             content.clear(range.start..end);
@@ -179,7 +172,7 @@ impl BlockFile for MemoryFile {
     }
 
     fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
-        let content = self.read();
+        let content = self.content.read();
         let mut found: Option<Range<u64>> = None;
         for page in content.pages.range(offset / PAGE..).map(|(page, _)| *page) {
             let start = page * PAGE;

@@ -164,14 +164,14 @@ mod tests {
         file.write_all_at(&[9; 20], 10).unwrap();
         let items = [30, 60, 80].map(|at| Item { at, len: 10, id: at }).to_vec();
         let gaps = Gaps::between(8, items.iter().map(|i| i.at..i.at + i.len).collect());
-        let published = std::sync::Mutex::new(Vec::new());
+        let published = parking_lot::Mutex::new(Vec::new());
         let publish = |moved: &[Item]| {
-            published.lock().unwrap().extend(moved.iter().map(|item| (item.id, item.at)));
+            published.lock().extend(moved.iter().map(|item| (item.id, item.at)));
             Ok(())
         };
         let align = |at: u64| at.next_multiple_of(10);
         pack(&file, items, gaps, align, publish, &mut |_| ControlFlow::Continue(())).unwrap();
-        assert_eq!(*published.lock().unwrap(), [(80, 10), (60, 20)]);
+        assert_eq!(*published.lock(), [(80, 10), (60, 20)]);
         let mut bytes = [0; 30];
         file.read_exact_at(&mut bytes, 10).unwrap();
         assert_eq!((bytes[0], bytes[9], bytes[10], bytes[20]), (3, 3, 2, 1));

@@ -20,10 +20,12 @@
 
 use std::collections::HashSet;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use uuid::Uuid;
+
+use parking_lot::Mutex;
 
 use super::BlockFile;
 
@@ -196,7 +198,7 @@ impl MetadataSidecar {
 
     /// The offset from which the image held no data when the sidecar's session began.
     pub(super) fn fresh_start(&self) -> u64 {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.lock();
         open.as_ref().map_or(self.fresh_start, |open| open.fresh_start)
     }
 
@@ -222,7 +224,7 @@ impl MetadataSidecar {
 
     /// Whether the sidecar was created, or accepted by [`MetadataSidecar::resume`].
     pub(super) fn is_open(&self) -> bool {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        self.open.lock().is_some()
     }
 
     fn fail(&self, error: &io::Error) {
@@ -259,14 +261,14 @@ impl MetadataSidecar {
             self.fail(&error);
             None
         });
-        *self.open.lock().unwrap_or_else(PoisonError::into_inner) = begun;
+        *self.open.lock() = begun;
     }
 
     /// Writes the new content `words` of a table page to the sidecar. `old` holds the previous values of the
     /// changed words, starting at index `first`; all other words must be unchanged since the page was last
     /// recorded. The caller must serialise updates of a page.
     pub fn keep(&self, page: u64, words: &[u64; PAGE_WORDS], first: usize, old: &[u64]) {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let Some(sidecar) = &mut *open else { return };
         // If a write fails, stop updating the sidecar. Its state is then the same as after a process kill.
         // The next flush invalidates the sidecar, because the flush number in its header no longer matches.
@@ -281,7 +283,7 @@ impl MetadataSidecar {
 
     /// Marks a page that has been kept as lagging or as complete. Returns whether it did.
     pub(super) fn set_lagging(&self, page: u64, lags: bool) -> bool {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let Some(sidecar) = open.as_ref().filter(|open| open.allows_lag && open.present.contains(&page))
         else {
             return false;
@@ -295,7 +297,7 @@ impl MetadataSidecar {
 
     /// Whether a page is marked as lagging.
     pub(super) fn is_lagging(&self, page: u64) -> io::Result<bool> {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.lock();
         let Some(OpenSidecar { file, .. }) = &*open else { return Err(io::ErrorKind::NotFound.into()) };
         let mut presence = [0];
         file.read_exact_at(&mut presence, PAGE_LEN as u64 + page).map(|()| presence == [LAGGING])
@@ -308,7 +310,7 @@ impl MetadataSidecar {
     /// Fails if the header cannot be written. The pages remain, and are valid again after the next successful
     /// call.
     pub fn flushes(&self, flush: u64) -> io::Result<()> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let Some(open) = &mut *open else { return Ok(()) };
         open.mark.flush = flush;
         open.write_mark()
@@ -316,7 +318,7 @@ impl MetadataSidecar {
 
     /// Removes the sidecar once the image no longer needs it.
     pub fn end(&self) {
-        if self.open.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() || self.has_failed() {
+        if self.open.lock().take().is_some() || self.has_failed() {
             self.image.drop_companion();
             // Clear the session ID stored in the image. Ignore errors, because a leftover ID cannot match the
             // sidecar of a later session.
@@ -367,7 +369,7 @@ impl MetadataSidecar {
             return Ok(Vec::new());
         }
         let present = found.iter().copied().collect();
-        *self.open.lock().unwrap_or_else(PoisonError::into_inner) =
+        *self.open.lock() =
             Some(OpenSidecar { file, mark, present, newest, is_stamped, fresh_start, allows_lag: false });
         Ok(found)
     }
@@ -406,7 +408,7 @@ impl MetadataSidecar {
     /// # Errors
     /// Fails if the sidecar is not open or cannot be read.
     pub fn page(&self, page: u64) -> io::Result<Box<[u8; PAGE_LEN]>> {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.lock();
         let Some(OpenSidecar { file, .. }) = &*open else { return Err(io::ErrorKind::NotFound.into()) };
         self.read(&**file, page).map(|(_, bytes)| bytes)
     }

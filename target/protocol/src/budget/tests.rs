@@ -146,6 +146,6 @@ proptest! {
             leases.swap_remove(at.unwrap());
         }
         prop_assert_eq!(budget.used(), 0);
-        prop_assert!(budget.lock().pools.iter().all(|pool| pool.luns.0.is_empty() && pool.storage.0.is_empty()));
+        prop_assert!(budget.0.lock().pools.iter().all(|pool| pool.luns.0.is_empty() && pool.storage.0.is_empty()));
     }
 }

@@ -3,9 +3,10 @@
 use std::io;
 use std::num::NonZeroUsize;
 use std::path::Path;
-use std::sync::{Arc, RwLock, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, getuid, setrlimit};
 use tokio::runtime::{Builder, Runtime};

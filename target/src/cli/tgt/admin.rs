@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::json;
 
 use lunkeep_common::text::shell;
@@ -151,7 +151,7 @@ struct QueueGuard<'a>(&'a Admin, Queue);
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
-        self.0.records().busy.remove(&self.1);
+        self.0.records.lock().busy.remove(&self.1);
         self.0.idle.notify_all();
     }
 }
@@ -167,20 +167,17 @@ impl Admin {
         Self { api, local, state, control_port, nop, debug, records: Mutex::default(), idle: Condvar::new() }
     }
 
-    fn records(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn turn(&self, queue: Queue) -> QueueGuard<'_> {
-        let waited = self.idle.wait_while(self.records(), |records| records.busy.contains(&queue));
-        waited.unwrap_or_else(PoisonError::into_inner).busy.insert(queue);
+        let mut records = self.records.lock();
+        self.idle.wait_while(&mut records, |records| records.busy.contains(&queue));
+        records.busy.insert(queue);
         QueueGuard(self, queue)
     }
 
     /// Locks `Records` and removes the entry of the target `tid`, or else of every target, if it is no longer
     /// served.
     fn current(&self, tid: Option<u32>) -> Result<MutexGuard<'_, Records>> {
-        let mut records = self.records();
+        let mut records = self.records.lock();
         if records.stopping {
             return Err(Error::invalid("the daemon is stopping"));
         }
@@ -351,7 +348,7 @@ impl Admin {
                 if !force && !api.wait_for_close(LOGOUT_WAIT, |connection| connection.is_to(name))? {
                     return Err(Error::TargetActive);
                 }
-                let units = self.records().target(tid)?.units.clone();
+                let units = self.records.lock().target(tid)?.units.clone();
                 api.post("/v1/targets/remove", &json!({ "name": name, "within": 0 }))?;
                 let records = self.current(Some(tid))?;
                 units.values().for_each(|unit| records.forget(unit));
@@ -366,7 +363,7 @@ impl Admin {
             TargetOp::Update { key, value } => reply.note(self.update_target(tid, name, &key, &value)?),
             TargetOp::Bind { address, name: initiator, bind } => {
                 let edit = |rules: &mut Rules| rules.bind(address, initiator, bind);
-                self.records().target(tid)?.rules.change(api, Some(name), edit)?;
+                self.records.lock().target(tid)?.rules.change(api, Some(name), edit)?;
             }
             TargetOp::NewLun(number, _) if number == 0 || lun(number).is_some() => {
                 return Err(Error::Exists("logical unit number"));
@@ -399,7 +396,7 @@ impl Admin {
         if key != "state" {
             return keys::update(&self.api, name, key, value);
         }
-        let before = self.records().target(tid)?.offline.clone();
+        let before = self.records.lock().target(tid)?.offline.clone();
         let (filter, offline) = match (value, before) {
             ("offline", None) => {
                 let served =
@@ -413,7 +410,7 @@ impl Admin {
         };
         self.api
             .post("/v1/access", &json!({ "target": name, "allow_from": filter, "keep_sessions": true }))?;
-        self.records().target(tid)?.offline = offline;
+        self.records.lock().target(tid)?.offline = offline;
         if value == "offline" {
             self.end_sessions(name)?;
         }
@@ -445,14 +442,14 @@ impl Admin {
                 shell(&path)
             )
         });
-        self.records().target(tid)?.units.insert(unit.number, unit);
+        self.records.lock().target(tid)?.units.insert(unit.number, unit);
         Ok(note.or(shared))
     }
 
     /// Makes the new `unit` read-only if a read-only LUN has its backing store, and returns a note that says
     /// so. Scripts set `readonly` only after `--op new`.
     fn share(&self, unit: &mut Unit) -> Result<Option<String>> {
-        let records = self.records();
+        let records = self.records.lock();
         let is_served = |tid, other: &Unit| {
             records
                 .targets
@@ -472,7 +469,7 @@ impl Admin {
     }
 
     fn forget_lun(&self, tid: u32, number: u16) -> Result<()> {
-        let mut records = self.records();
+        let mut records = self.records.lock();
         let unit = records.target(tid)?.units.remove(&number);
         unit.iter().for_each(|unit| records.forget(unit));
         Ok(())
@@ -483,7 +480,7 @@ impl Admin {
         let failed = |error| Error::invalid(format_args!("{}: {error}", path.display()));
         let store = Store::find(&self.state, path, true).map_err(failed)?;
         let find = || {
-            self.records().targets.iter().find_map(|(tid, target)| {
+            self.records.lock().targets.iter().find_map(|(tid, target)| {
                 let unit =
                     target.units.values().find(|unit| is_same(&unit.store.opened_as, &store.opened_as))?;
                 Some((*tid, target.name.clone(), unit.clone()))
@@ -508,7 +505,7 @@ impl Admin {
         update @ Update { params, .. }: &Update,
         directory: Option<&Path>,
     ) -> Result<Vec<String>> {
-        let unit = self.records().target(tid)?.units.get(&served.number).cloned();
+        let unit = self.records.lock().target(tid)?.units.get(&served.number).cloned();
         let unit = unit.filter(|unit| unit.is(served.number, &served.path));
         let mut unit = unit.ok_or(Error::Missing("logical unit"))?;
         let is_new = !unit.is_updated;
@@ -519,7 +516,7 @@ impl Admin {
             let read_only = Update { params: READ_ONLY.into(), force: false };
             drop(unit.update(&self.api, lun, &read_only, directory));
         }
-        self.records().target(tid)?.units.insert(unit.number, unit);
+        self.records.lock().target(tid)?.units.insert(unit.number, unit);
         let given =
             |wanted| pairs(params).filter(move |(key, _)| *key == wanted).last().map(|(_, value)| value);
         let mut notes = match (updated, given("scsi_id")) {

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -12,7 +13,6 @@ use crate::ceph::{ClientConfig, ImageName};
 use crate::gateway::group::{GroupStore, Head, LunPlace, Report, Revision, lost};
 use crate::gateway::{GatewayError, bounded};
 use crate::manager::refusal::ApiError;
-use crate::manager::sync::lock;
 use crate::settings::ceph::CephSpec;
 use crate::settings::config;
 use crate::settings::error::SettingError;
@@ -213,13 +213,13 @@ impl ConfigStore {
     }
 
     fn start_with(&self, spec: &ServeSpec, head: Head) {
-        *lock(&self.report) = Report::of_applied(head);
+        *self.report.lock() = Report::of_applied(head);
         spec.ceph.rules.set(head.id);
     }
 
     /// Whether the group has no stored configuration yet, so that this server's own targets are served.
     pub(crate) fn is_new(&self) -> bool {
-        lock(&self.report).applied == 0
+        self.report.lock().applied == 0
     }
 
     /// If the group's configuration has changed since `spec` was read, returns the new settings with which to
@@ -250,7 +250,7 @@ impl ConfigStore {
                 stored.map_err(|error| GroupError::Call("store the group's configuration", error))?;
             self.start_with(spec, version.unwrap_or_default());
         }
-        let (gateway, report) = (self.gateway.clone(), lock(&self.report).clone());
+        let (gateway, report) = (self.gateway.clone(), self.report.lock().clone());
         let sent = self.call(move |store| send_report(store, &gateway, report)).await;
         sent.map(drop).map_err(|error| GroupError::Call("report to the group", error))
     }
@@ -269,7 +269,7 @@ impl ConfigStore {
         new: &Stored,
         force: bool,
     ) -> Result<Option<Head>, ApiError> {
-        let current = if lock(&self.report).applied > 0 { require_configured(current)? } else { current };
+        let current = if self.report.lock().applied > 0 { require_configured(current)? } else { current };
         let (text, secrets) = (new.text.clone(), new.encoded_secrets());
         let luns = luns_of(&new.parse().map_err(ApiError::conflict)?);
         self.call(move |store| store.publish(&current, text, secrets, luns, force)).await
@@ -280,7 +280,7 @@ impl ConfigStore {
     /// edit.
     pub(crate) fn overlay(&self, mut file: ServeSpec, active: &ServeSpec) -> Result<ServeSpec, GroupError> {
         let shared = Stored::of(&file)?;
-        if has_shared_part(&file) && !lock(&self.own).contains(&shared) && shared != Stored::of(active)? {
+        if has_shared_part(&file) && !self.own.lock().contains(&shared) && shared != Stored::of(active)? {
             return Err(GroupError::Edited);
         }
         file.ceph.rules = active.ceph.rules.clone();
@@ -294,7 +294,7 @@ impl ConfigStore {
             let group = self.clone();
             // Wait without a timeout, because retrying a hung Ceph call would accumulate blocked threads.
             let round = tasks::spawn_blocking(move || {
-                let report = lock(&group.report).clone();
+                let report = group.report.lock().clone();
                 send_report(&group.store, &group.gateway, report)
             });
             match round.await {

@@ -15,7 +15,6 @@ use crate::gateway::{GatewayError, offline};
 use crate::manager::configuration::Configuration;
 use crate::manager::inventory::Inventory;
 use crate::manager::refusal::ApiError;
-use crate::manager::sync::lock;
 use crate::settings::access::AccessRules;
 use crate::settings::group::Stored;
 use crate::settings::spec::LunAddress;
@@ -51,11 +50,11 @@ pub(crate) struct Rollout {
 impl Rollout {
     /// Whether this gateway has failed to apply its group's configuration.
     pub(crate) fn is_behind(&self) -> bool {
-        lock(&self.store.report).error.is_some()
+        self.store.report.lock().error.is_some()
     }
 
     pub(crate) fn refuse_outdated(&self, current: &Revision) -> Result<(), ApiError> {
-        if lock(&self.store.report).id == current.head().id {
+        if self.store.report.lock().id == current.head().id {
             return Ok(());
         }
         Err(ApiError::conflict(

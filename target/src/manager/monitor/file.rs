@@ -7,8 +7,9 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, FileType, OFlags, SeekFrom, Statx, StatxFlags, StatxTimestamp};
 use rustix::io::Errno;
 
@@ -136,10 +137,6 @@ struct Content {
     sample: u64,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn stat(file: &File, mask: StatxFlags) -> io::Result<Statx> {
     Ok(rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, mask)?)
 }
@@ -201,13 +198,13 @@ impl Watch {
 
     /// The result of the last check; `None` before the first check.
     pub(super) fn finding(&self) -> Option<Finding> {
-        lock(&self.result).as_ref().map(|(finding, _)| finding.clone())
+        self.result.lock().as_ref().map(|(finding, _)| finding.clone())
     }
 
     /// Whether, at the last check, the file could still grow and its file system was low on space. `None`
     /// before the first check.
     pub(super) fn is_low_on_space(&self) -> Option<bool> {
-        lock(&self.result).as_ref().map(|(_, is_low)| *is_low)
+        self.result.lock().as_ref().map(|(_, is_low)| *is_low)
     }
 
     /// Free and total bytes of the file's file system. `None` unless the file is a writable image.
@@ -231,14 +228,14 @@ impl Watch {
         let Some(file) = self.file.upgrade() else { return false };
         let is_low = volume_is_low && self.unallocated() > 0;
         let mut finding =
-            self.inspect(&file, &mut lock(&self.history)).unwrap_or_else(|error| self.check_failed(&error));
+            self.inspect(&file, &mut self.history.lock()).unwrap_or_else(|error| self.check_failed(&error));
         if is_low && finding.state == State::Ok {
             finding.state = State::LowSpace;
             finding.reason =
                 format!("the file system has less than {LOW_PERCENT}% free, and its images can outgrow that");
         }
         let result = (finding, is_low);
-        lock(&self.result).replace(result.clone()) != Some(result)
+        self.result.lock().replace(result.clone()) != Some(result)
     }
 
     fn failed(&self, block: Block, what: impl std::fmt::Display) -> Finding {
@@ -452,7 +449,7 @@ mod tests {
         fs::write(path, [1; 8192]).unwrap();
         let file = HostFile::open(path, Access::ReadOnly).unwrap();
         let watch = Watch::new(&file, path, Role::Parent).unwrap();
-        lock(&watch.history).file_system = Some(file_system);
+        watch.history.lock().file_system = Some(file_system);
         (0..2).for_each(|_| assert_eq!(check(&watch), Finding::default()));
         (file, watch)
     }
@@ -480,7 +477,7 @@ mod tests {
         let other = OpenOptions::new().write(true).open(&path).unwrap();
         other.set_modified(std::time::SystemTime::now() + Duration::from_secs(60)).unwrap();
         assert_eq!(check(&watch), Finding::default());
-        let history = &mut lock(&watch.history);
+        let history = &mut watch.history.lock();
         let seen =
             [100, 8192, 100, 100].map(|len| watch.is_truncated(len, true, FileSystem::Remote, history));
         assert_eq!(seen, [false, false, false, true]);
@@ -505,7 +502,7 @@ mod tests {
         let (_file, mut watch) = watch(&path, FileSystem::Local);
         let write_only = Arc::new(OpenOptions::new().write(true).open(&path).unwrap());
         watch.file = Arc::downgrade(&write_only);
-        lock(&watch.history).content = None;
+        watch.history.lock().content = None;
         assert!(check(&watch).reason.contains("cannot be checked"));
         fs::remove_file(&path).unwrap();
         assert_eq!(check(&watch), watch.failed(Block::Writes, "was deleted"));
@@ -542,7 +539,7 @@ mod tests {
         hung.key.device += 1;
         let (_other_file, other) = watch(&folder.path().join("b"), FileSystem::Local);
         let files = [Arc::new(hung), Arc::new(other)];
-        let hang = lock(&files[0].history);
+        let hang = files[0].history.lock();
         let (mut volumes, deadline) = (Volumes::default(), Instant::now() + Duration::from_secs(60));
         let mut until = |done: &dyn Fn(&Volumes) -> bool| {
             while !done(&volumes) {

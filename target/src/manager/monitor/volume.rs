@@ -4,9 +4,11 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::file::Watch;
 use crate::lun::health::{Block, Finding, STALL_AFTER, State};
@@ -36,11 +38,7 @@ struct Volume {
 #[derive(Clone, Default)]
 struct Busy(Arc<Mutex<Option<Instant>>>);
 
-impl Busy {
-    fn since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+impl Busy {}
 
 impl Volumes {
     /// Starts checking these files, except on file systems that are still busy with the last round. Wakes the
@@ -49,7 +47,7 @@ impl Volumes {
         let mut jobs: HashMap<u64, Vec<_>> = HashMap::new();
         let files = files.filter(|file| all || file.finding().is_none());
         files.for_each(|file| jobs.entry(file.key.device).or_default().push(file.clone()));
-        self.0.retain(|device, volume| !all || jobs.contains_key(device) || volume.busy.since().is_some());
+        self.0.retain(|device, volume| !all || jobs.contains_key(device) || volume.busy.0.lock().is_some());
         for (device, job) in jobs {
             let volume = match self.0.entry(device) {
                 Entry::Occupied(known) => known.into_mut(),
@@ -61,7 +59,7 @@ impl Volumes {
                     }
                 },
             };
-            let mut since = volume.busy.since();
+            let mut since = volume.busy.0.lock();
             if since.is_none() && volume.jobs.send((job, all)).is_ok() {
                 *since = Some(Instant::now());
             }
@@ -75,7 +73,7 @@ impl Volumes {
 
     /// Returns a `Stalled` finding if a check on the file system of `file` is hung.
     pub(super) fn stall(&self, file: &Watch) -> Option<Finding> {
-        let since = (*self.0.get(&file.key.device)?.busy.since())?;
+        let since = (*self.0.get(&file.key.device)?.busy.0.lock())?;
         (since.elapsed() + SLACK >= STALL_AFTER).then(|| Finding {
             state: State::Stalled,
             block: Block::Nothing,
@@ -98,9 +96,9 @@ impl Volume {
                 is_low = is_low_on_space(&files, is_low) || is_low && !all;
                 for file in files {
                     changed |= file.check(is_low);
-                    *progress.since() = Some(Instant::now());
+                    *progress.0.lock() = Some(Instant::now());
                 }
-                *progress.since() = None;
+                *progress.0.lock() = None;
                 if changed {
                     has_news.fetch_or(all, Ordering::AcqRel);
                     monitor.unpark();

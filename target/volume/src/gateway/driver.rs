@@ -11,7 +11,7 @@ use super::link::{Link, StateObject};
 use super::protocol::{self, Activity, Host, Local, PERIOD};
 use super::shared::{FormerClient, Shared};
 use super::state::State;
-use super::sync::{self, lock, run_blocking, spawn};
+use super::sync::{self, run_blocking, spawn};
 use super::{image, numbers, reservations, resets};
 use crate::ceph::{Client, Watch};
 use crate::device::AccessState;
@@ -55,7 +55,7 @@ impl Host for Arc<Shared> {
     fn set_trouble(&self, trouble: Option<&GatewayError>) {
         match trouble {
             Some(error) => self.record_problem(error),
-            None => *lock(&self.trouble) = None,
+            None => *self.trouble.lock() = None,
         }
     }
 
@@ -78,7 +78,7 @@ impl Host for Arc<Shared> {
 
     fn begin(&self, link: &Arc<Link>, state: &State) {
         resets::start_at(self, state);
-        *lock(&self.link) = Some(link.clone());
+        *self.link.lock() = Some(link.clone());
     }
 
     fn current(&self) -> Option<Arc<Link>> {
@@ -92,20 +92,20 @@ impl Host for Arc<Shared> {
 
     async fn end(&self, link: Arc<Link>) {
         drop(self.gate.close());
-        lock(&self.former_clients).retain(|_, client| client.linger() != Some(Duration::ZERO));
-        lock(&self.former_clients).insert(link.object.client.address(), FormerClient::of(&link));
-        *lock(&self.link) = None;
-        *lock(&self.check) = None;
-        let watch = lock(&self.watch).take();
+        self.former_clients.lock().retain(|_, client| client.linger() != Some(Duration::ZERO));
+        self.former_clients.lock().insert(link.object.client.address(), FormerClient::of(&link));
+        *self.link.lock() = None;
+        *self.check.lock() = None;
+        let watch = self.watch.lock().take();
         drop(watch);
     }
 
     fn linger(&self, address: &str) -> Option<Duration> {
-        lock(&self.former_clients).get_mut(address).map_or(Some(Duration::ZERO), FormerClient::linger)
+        self.former_clients.lock().get_mut(address).map_or(Some(Duration::ZERO), FormerClient::linger)
     }
 
     async fn watch(&self, link: &Arc<Link>) {
-        let mut watch = lock(&self.watch);
+        let mut watch = self.watch.lock();
         if watch.as_ref().is_none_or(Watch::is_broken) {
             let shared = Self::downgrade(self);
             let wake = move || shared.upgrade().iter().for_each(|shared| shared.coordinator.wake());
@@ -115,7 +115,7 @@ impl Host for Arc<Shared> {
     }
 
     fn publish(&self, state: &State) {
-        let before = std::mem::replace(&mut *lock(&self.state), Arc::new(state.clone()));
+        let before = std::mem::replace(&mut *self.state.lock(), Arc::new(state.clone()));
         self.gate.set_size(state.size);
         self.unit().iter().for_each(|unit| unit.refresh_size());
         self.announce_ports();
@@ -147,7 +147,7 @@ impl Host for Arc<Shared> {
     }
 
     fn portals(&self) -> Vec<String> {
-        lock(&self.portals).clone()
+        self.portals.lock().clone()
     }
 
     fn follow(&self, link: &Arc<Link>, state: &State) -> Result<()> {
@@ -177,7 +177,7 @@ impl Host for Arc<Shared> {
     }
 
     fn check(&self, link: &Arc<Link>, state: &State) -> Option<Result<()>> {
-        let mut running = lock(&self.check);
+        let mut running = self.check.lock();
         if let Some(receiver) = running.as_ref() {
             let result = match receiver.try_recv() {
                 Err(mpsc::TryRecvError::Empty) => return None,

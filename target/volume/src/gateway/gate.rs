@@ -6,17 +6,17 @@
 
 use std::io;
 use std::num::NonZeroU128;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::link::Link;
-use super::sync::lock;
 use crate::backend::{Backend, BackendError, Buffer, Request};
 use crate::ceph::{CephError, Image, Probe};
 use crate::device::AccessState;
@@ -48,7 +48,7 @@ impl Access {
     }
 
     pub(super) fn set(&self, link: &Link, state: AccessState) {
-        let _changing = lock(&self.changing);
+        let _changing = self.changing.lock();
         if !link.lost.is_cancelled() {
             self.store(state);
         }
@@ -56,7 +56,7 @@ impl Access {
 
     /// Marks `link` as lost, which makes the ports unavailable and fails its requests in flight.
     pub(super) fn lose(&self, link: &Link) {
-        let _changing = lock(&self.changing);
+        let _changing = self.changing.lock();
         if !link.lost.is_cancelled() {
             self.store(AccessState::Unavailable);
             link.lost.cancel();
@@ -105,7 +105,7 @@ impl Gate {
     }
 
     fn with<T>(&self, use_it: impl FnOnce(&OpenImage) -> T) -> Option<T> {
-        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.read();
         open.as_ref().filter(|open| !open.link.lost.is_cancelled()).map(use_it)
     }
 
@@ -117,12 +117,12 @@ impl Gate {
 
     pub(super) fn open(&self, image: Arc<Image>, probe: Probe, link: Arc<Link>) {
         let open = OpenImage { image, link, probe: Arc::new(probe), requests: TaskTracker::new() };
-        *self.open.write().unwrap_or_else(PoisonError::into_inner) = Some(open);
+        *self.open.write() = Some(open);
     }
 
     /// Rejects further requests, and blocks until those in flight have completed or were abandoned.
     pub(super) fn close(&self) -> Option<Arc<Image>> {
-        let open = self.open.write().unwrap_or_else(PoisonError::into_inner).take()?;
+        let open = self.open.write().take()?;
         open.requests.close();
         self.runtime.block_on(open.requests.wait());
         self.set_size(open.image.geometry().size);
@@ -132,20 +132,20 @@ impl Gate {
     /// Starts delaying the requests that arrive while the image is closed. They wait until [`Gate::release`]
     /// is called or `link` is lost.
     pub(super) fn hold(&self, link: &Link) {
-        *lock(&self.hold) = Some(link.lost.child_token());
+        *self.hold.lock() = Some(link.lost.child_token());
     }
 
     /// Fails the I/O requests that `Gate::hold` has delayed. Call it only after this gateway's target ports
     /// have left the active ALUA state.
     pub(super) fn release(&self) {
-        lock(&self.hold).take().iter().for_each(CancellationToken::cancel);
+        self.hold.lock().take().iter().for_each(CancellationToken::cancel);
     }
 
     /// Like [`Gate::enter`], but if the image is closed and `Gate::hold` is delaying requests, blocks until
     /// the delay ends and then returns `None`.
     pub(super) fn enter_or_wait(&self) -> Option<(OpenImage, TaskTrackerToken)> {
         let entered = self.enter();
-        let hold = lock(&self.hold).clone().filter(|_| entered.is_none());
+        let hold = self.hold.lock().clone().filter(|_| entered.is_none());
         if let Some(hold) = hold {
             self.runtime.block_on(hold.cancelled());
         }
@@ -153,7 +153,7 @@ impl Gate {
     }
 
     pub(super) fn set_size(&self, size: u64) {
-        lock(&self.geometry).size = size;
+        self.geometry.lock().size = size;
     }
 
     /// Submits a request to the image. The result is delivered only after a `Probe` confirms that this client
@@ -177,7 +177,7 @@ impl Gate {
         let ((completer, result), access) = (Request::pending(), self.access.clone());
         let runtime = Handle::try_current().unwrap_or_else(|_| self.runtime.clone());
         let Some((token, request, link, probe)) = submitted else {
-            let Some(hold) = lock(&self.hold).clone() else { return Request::ready(Err(not_owner())) };
+            let Some(hold) = self.hold.lock().clone() else { return Request::ready(Err(not_owner())) };
             runtime.spawn(tasks::boxed(async move {
                 hold.cancelled().await;
                 completer.complete(Err(not_owner()));
@@ -216,7 +216,7 @@ fn is_blocklisted(error: &DiskError) -> bool {
 
 impl Backend for Gate {
     fn geometry(&self) -> Geometry {
-        let known = *lock(&self.geometry);
+        let known = *self.geometry.lock();
         Geometry { size: self.with(|open| open.image.geometry().size).unwrap_or(known.size), ..known }
     }
 

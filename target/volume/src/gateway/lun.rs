@@ -15,7 +15,7 @@ use super::protocol::{self, Coordinator};
 use super::reservations::Store;
 use super::shared::{FormerClient, Shared};
 use super::state::State;
-use super::sync::{bounded, lock, run_blocking, spawn, wait_until};
+use super::sync::{bounded, run_blocking, spawn, wait_until};
 use super::{driver, group, join, numbers, origin, recovery};
 use crate::backend::{Backend as _, into_disk};
 use crate::ceph::{CephError, Client, ClientConfig, Image, ImageName};
@@ -162,12 +162,12 @@ impl GatewayLun {
     /// gateway loses its membership or leaves the LUN's group.
     pub fn has_abandoned_writes(&self) -> bool {
         let is_leaving = self.shared.local.leaving.load(Ordering::SeqCst);
-        let is_ending = lock(&self.shared.link).as_ref().is_some_and(|link| {
+        let is_ending = self.shared.link.lock().as_ref().is_some_and(|link| {
             link.may_write.load(Ordering::SeqCst) && (is_leaving || link.lost.is_cancelled())
         });
         // Of this gateway's former RADOS clients, check only those still listed as members or in
         // `to_blocklist`. The rest are already blocklisted.
-        let (state, former) = (self.shared.state(), lock(&self.shared.former_clients));
+        let (state, former) = (self.shared.state(), self.shared.former_clients.lock());
         let listed = state.instances().map(|(_, instance)| &instance.address).chain(&state.to_blocklist);
         is_ending || listed.filter_map(|address| former.get(address)).any(FormerClient::may_write)
     }
@@ -190,13 +190,13 @@ impl GatewayLun {
     }
 
     pub fn set_portals(&self, portals: Vec<String>) {
-        *lock(&self.shared.portals) = portals;
+        *self.shared.portals.lock() = portals;
         self.shared.coordinator.wake();
     }
 
     /// The group's events since the last call.
     pub fn take_events(&self) -> Vec<String> {
-        std::mem::take(&mut lock(&self.shared.events))
+        std::mem::take(&mut self.shared.events.lock())
     }
 
     /// Returns the LUN's status, based on the cached copy of the shared state. Does not block.
@@ -217,7 +217,7 @@ impl GatewayLun {
         LunStatus {
             owner: state.active().filter(|_| in_group && self.shared.link().is_ok()).map(str::to_owned),
             access: self.access(),
-            trouble: lock(&self.shared.trouble).clone().or_else(|| state.reverting.as_ref().map(unfinished)),
+            trouble: self.shared.trouble.lock().clone().or_else(|| state.reverting.as_ref().map(unfinished)),
             takeovers: self.shared.local.takeovers.load(Ordering::Relaxed),
             gateways: gateways.collect(),
         }
@@ -294,7 +294,7 @@ impl GatewayLun {
         self.shared.local.leaving.store(true, Ordering::SeqCst);
         self.shared.coordinator.wake();
         wait_until(CHANGE_TIMEOUT, || {
-            self.shared.local.left.load(Ordering::SeqCst) || lock(&self.shared.link).is_none()
+            self.shared.local.left.load(Ordering::SeqCst) || self.shared.link.lock().is_none()
         });
     }
 }
@@ -348,7 +348,7 @@ impl Ownership for GatewayLun {
     }
 
     fn attach(&self, unit: Arc<dyn GatewayUnit>) {
-        *lock(&self.shared.unit) = Some(unit);
+        *self.shared.unit.lock() = Some(unit);
         self.shared.announce_ports();
         self.shared.heartbeat.wake();
         self.shared.coordinator.wake();

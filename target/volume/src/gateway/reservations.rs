@@ -13,7 +13,7 @@ use super::protocol::{LunData as _, Next, wait_for_record};
 use super::resets;
 use super::shared::Shared;
 use super::state::State;
-use super::sync::{lock, run_blocking};
+use super::sync::run_blocking;
 use crate::device::RemoteChange;
 use crate::device::reservation::Record;
 use crate::store::{
@@ -34,7 +34,7 @@ pub(super) fn follow(shared: &Arc<Shared>, link: &Link, state: &State) -> Result
         Next::Apply { after } => after,
     };
     let mut attempt = Attempt { shared: shared.clone(), after, applied: None };
-    let Some(follower) = lock(&shared.follower).clone() else { return Ok(()) };
+    let Some(follower) = shared.follower.lock().clone() else { return Ok(()) };
     let change = state.changes_after(after).map_err(|reason| link.object.damaged(reason))?;
     let confirm = move || {
         attempt.applied = Some(sequence);
@@ -138,7 +138,7 @@ impl LunStateStore for Store {
     }
 
     fn join(&self, follower: Arc<dyn Follower>) {
-        *lock(&self.shared.follower) = Some(follower);
+        *self.shared.follower.lock() = Some(follower);
         self.shared.coordinator.wake();
     }
 

@@ -11,13 +11,13 @@ use super::error::Result;
 use super::protocol::wait_for_members;
 use super::shared::Shared;
 use super::state::State;
-use super::sync::{lock, run_blocking};
+use super::sync::run_blocking;
 use crate::store::Abort;
 
 /// Marks all resets counted in `state` as handled, because a gateway that has just joined has no tasks for
 /// them to abort.
 pub(super) fn start_at(shared: &Shared, state: &State) {
-    *lock(&shared.aborts_seen) = state.aborts;
+    *shared.aborts_seen.lock() = state.aborts;
     shared.local.aborts.store(state.aborts, Ordering::SeqCst);
 }
 
@@ -27,7 +27,7 @@ pub(super) fn publish(shared: &Shared, abort: Abort) -> Result<()> {
     if shared.config.gateway.is_none() {
         return Ok(());
     }
-    let (link, mut seen) = (shared.link()?, lock(&shared.aborts_seen));
+    let (link, mut seen) = (shared.link()?, shared.aborts_seen.lock());
     let state = link.update(|state| {
         state.aborts += 1;
         if abort == Abort::Reset {
@@ -45,7 +45,7 @@ pub(super) fn publish(shared: &Shared, abort: Abort) -> Result<()> {
 /// Applies the other gateways' resets and CLEAR TASK SETs to the local logical unit.
 pub(super) fn follow(shared: &Arc<Shared>, state: &State) {
     let count = state.aborts;
-    let Some(mut seen) = shared.aborts_seen.try_lock().ok().filter(|seen| **seen < count) else { return };
+    let Some(mut seen) = shared.aborts_seen.try_lock().filter(|seen| **seen < count) else { return };
     let abort = if state.last_reset > *seen { Abort::Reset } else { Abort::ClearTaskSet };
     *seen = count;
     let for_confirm = shared.clone();

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use lunkeep_common::scsi::target_port_groups::AccessState;
+use parking_lot::Mutex;
 
 use super::config::{LunConfig, portal_group};
 use super::error::{GatewayError, Result};
@@ -13,7 +14,7 @@ use super::gate::Gate;
 use super::link::Link;
 use super::protocol::{Activity, Local};
 use super::state::State;
-use super::sync::{Wakeup, lock};
+use super::sync::Wakeup;
 use crate::backend::pool::Pool;
 use crate::ceph::{DataPool, Shutdown, Watch};
 use crate::image::Storage;
@@ -137,21 +138,21 @@ impl Shared {
 
     /// Returns the handle for this gateway's membership in the LUN's gateway group, or `NotMember`.
     pub(super) fn link(&self) -> Result<Arc<Link>> {
-        lock(&self.link).clone().filter(|link| !link.lost.is_cancelled()).ok_or(GatewayError::NotMember)
+        self.link.lock().clone().filter(|link| !link.lost.is_cancelled()).ok_or(GatewayError::NotMember)
     }
 
     pub(super) fn state(&self) -> Arc<State> {
-        lock(&self.state).clone()
+        self.state.lock().clone()
     }
 
     pub(super) fn unit(&self) -> Option<Arc<dyn GatewayUnit>> {
-        lock(&self.unit).clone()
+        self.unit.lock().clone()
     }
 
     /// Passes the ALUA states to the logical unit. A gateway that has lost its membership reports its own
     /// port group as unavailable, and the other groups in their last known states.
     pub(super) fn announce_ports(&self) {
-        let (unit, Some(name)) = (lock(&self.unit), &self.config.gateway) else { return };
+        let (unit, Some(name)) = (self.unit.lock(), &self.config.gateway) else { return };
         let (own, mut groups) = (portal_group(name).0, self.state().port_groups());
         if self.link().is_err() {
             groups
@@ -167,13 +168,13 @@ impl Shared {
     /// Logs an event, and keeps it for the health monitor, which collects events once a second.
     pub(super) fn report(&self, text: String) {
         tracing::info!(image = %self.config.image, "{text}");
-        lock(&self.events).push(text);
+        self.events.lock().push(text);
     }
 
     /// Records an error as the LUN's current problem, and logs it unless it is a repetition.
     pub(super) fn record_problem(&self, error: &GatewayError) {
         let text = error.to_string();
-        if lock(&self.trouble).replace(text.clone()).as_ref() != Some(&text) {
+        if self.trouble.lock().replace(text.clone()).as_ref() != Some(&text) {
             tracing::error!(image = %self.config.image, "{text}");
         }
     }

@@ -1,8 +1,10 @@
 //! Thread and synchronization helpers for the gateway code.
 
-use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::error::{GatewayError, Result};
 use crate::tasks;
@@ -39,23 +41,20 @@ pub(super) fn now() -> Duration {
     START.elapsed()
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Wakes one thread. A wake-up that comes before the wait is not lost.
 #[derive(Debug, Default)]
 pub(super) struct Wakeup(Mutex<bool>, Condvar);
 
 impl Wakeup {
     pub(super) fn wake(&self) {
-        *lock(&self.0) = true;
+        *self.0.lock() = true;
         self.1.notify_one();
     }
 
     pub(super) fn wait(&self, limit: Duration) {
-        let waited = self.1.wait_timeout_while(lock(&self.0), limit, |woken| !*woken);
-        *waited.unwrap_or_else(PoisonError::into_inner).0 = false;
+        let mut woken = self.0.lock();
+        self.1.wait_while_for(&mut woken, |woken| !*woken, limit);
+        *woken = false;
     }
 }
 

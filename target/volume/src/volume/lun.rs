@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lunkeep_common::name::IscsiName;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::error::{CloseError, VolumeError};
 use super::images::ImageError;
@@ -173,21 +174,21 @@ impl PreparedLun {
 
     /// Takes the mutex that guards the currently loaded image.
     pub fn image(&self) -> MutexGuard<'_, LunImage> {
-        self.image.lock().unwrap_or_else(PoisonError::into_inner)
+        self.image.lock()
     }
 
     pub fn properties(&self) -> Properties {
-        self.properties.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.properties.lock().clone()
     }
 
     pub fn set_properties(&self, properties: Properties) {
-        *self.properties.lock().unwrap_or_else(PoisonError::into_inner) = properties;
-        *self.identifiers.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.properties.lock() = properties;
+        *self.identifiers.lock() = None;
     }
 
     /// Whether `what` describes one of the identifiers that no other LUN may have.
     pub(super) fn has_identifier(&self, what: &str) -> bool {
-        let mut cache = self.identifiers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.identifiers.lock();
         let all = cache.get_or_insert_with(|| {
             let Properties { identity, serial, .. } = self.properties();
             [identity.unique(Some(&serial)), vec![describe(self.naa)]].concat()

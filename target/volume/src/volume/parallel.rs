@@ -1,7 +1,8 @@
 //! A parallel map for blocking work on many images.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::limits::SIDE_BY_SIDE_MAX;
 
@@ -10,10 +11,10 @@ use crate::limits::SIDE_BY_SIDE_MAX;
 pub fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let slots: Vec<_> = items.into_iter().map(|item| Mutex::new((Some(item), None))).collect();
     for_each_index(slots.len(), &|index| {
-        let mut slot = slots[index].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = slots[index].lock();
         slot.1 = slot.0.take().map(&work);
     });
-    slots.into_iter().filter_map(|slot| slot.into_inner().ok()?.1).collect()
+    slots.into_iter().filter_map(|slot| slot.into_inner().1).collect()
 }
 
 /// Not generic, so that the code for the threads is compiled once.

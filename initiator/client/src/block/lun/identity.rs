@@ -5,9 +5,9 @@
 //! within a process.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, PoisonError};
 
 use lunkeep_common::name::{IscsiName, PortalGroupTag};
+use parking_lot::Mutex;
 
 use crate::iscsi::engine::Identity;
 
@@ -27,14 +27,14 @@ impl PortInUse {
         group: Option<PortalGroupTag>,
     ) -> Option<Self> {
         let port = (identity.name.clone(), identity.isid.0, target.clone(), group);
-        let mut used = USED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = USED.lock();
         used.get_or_insert_default().insert(port.clone()).then(|| Self(port))
     }
 }
 
 impl Drop for PortInUse {
     fn drop(&mut self) {
-        if let Some(used) = USED.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+        if let Some(used) = USED.lock().as_mut() {
             used.remove(&self.0);
         }
     }

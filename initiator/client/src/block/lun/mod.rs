@@ -29,13 +29,14 @@ mod unit;
 mod wire;
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use lunkeep_common::pdu::task_management::{TaskManagementFunction, TaskManagementResult};
 use lunkeep_common::scsi::Lun as LunNumber;
 use lunkeep_common::text::TargetAddress;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 
 pub use config::{LunConfig, OpenError};
@@ -178,7 +179,7 @@ impl Lun {
     /// The current session, if any.
     #[must_use]
     pub fn session(&self) -> Option<SessionInfo> {
-        self.0.shared.session.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.shared.session.lock().clone()
     }
 
     /// Runs a SCSI operation, without retries. The operation bypasses the request queue, even if the queue is
@@ -292,7 +293,7 @@ impl Lun {
     }
 
     fn shape<T>(&self, of: impl FnOnce(&Shape) -> T) -> T {
-        of(&self.0.shared.shape.lock().unwrap_or_else(PoisonError::into_inner))
+        of(&self.0.shared.shape.lock())
     }
 
     async fn change(&self, change: Change) {

@@ -1,14 +1,15 @@
 //! One LUN of a session: its retry queue and the callers' reply channels.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lunkeep_common::pdu::scsi_response::Residual;
 use lunkeep_common::pdu::task_management::TaskManagementResult;
 use lunkeep_common::scsi::{Asc, Lun as LunNumber, Sense, SenseFormat, Status};
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 
@@ -334,7 +335,7 @@ impl Unit {
     }
 
     pub(super) fn reshape(&self, shape: &Shape) {
-        let mut shown = self.shared.shape.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = self.shared.shape.lock();
         let before = std::mem::replace(&mut *shown, shape.clone());
         drop(shown);
         if before.geometry != shape.geometry {
@@ -343,7 +344,7 @@ impl Unit {
     }
 
     pub(super) fn set_session(&self, info: Option<SessionInfo>) {
-        *self.shared.session.lock().unwrap_or_else(PoisonError::into_inner) = info;
+        *self.shared.session.lock() = info;
     }
 
     fn announce(&self, event: Event) {

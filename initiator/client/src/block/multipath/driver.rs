@@ -1,12 +1,13 @@
 //! The task that owns the paths.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use lunkeep_common::name::{InitiatorPort, PortalGroupTag};
 use lunkeep_common::scsi::Asc;
+use parking_lot::Mutex;
 use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -456,7 +457,7 @@ impl Driver {
     }
 
     fn set_reason(&self, path: PathId, reason: Option<String>) {
-        if let Some(info) = self.shared.paths.lock().unwrap_or_else(PoisonError::into_inner).get_mut(path) {
+        if let Some(info) = self.shared.paths.lock().get_mut(path) {
             info.reason = reason;
         }
         self.publish();
@@ -464,15 +465,14 @@ impl Driver {
 
     /// Makes the status of each path, and the best usable path, visible to the `Multipath` handles.
     fn publish(&self) {
-        let mut infos = self.shared.paths.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut infos = self.shared.paths.lock();
         for (info, path) in infos.iter_mut().zip(&self.paths) {
             let reason = info.reason.take();
             *info = path.info(reason);
         }
         let usable = |path: &&Path| path.up && path.access != Access::Unusable;
         let best = self.paths.iter().filter(usable).min_by_key(|path| path.access);
-        *self.shared.best.lock().unwrap_or_else(PoisonError::into_inner) =
-            best.and_then(|path| path.lun.clone());
+        *self.shared.best.lock() = best.and_then(|path| path.lun.clone());
     }
 }
 

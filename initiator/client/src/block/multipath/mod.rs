@@ -34,8 +34,9 @@ mod opening;
 mod tests;
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, broadcast, mpsc, oneshot};
 
 pub use config::{MultipathError, MultipathSettings, PathConfig};
@@ -103,13 +104,13 @@ impl Multipath {
     /// The status of each path.
     #[must_use]
     pub fn paths(&self) -> Vec<PathInfo> {
-        self.shared.paths.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.paths.lock().clone()
     }
 
     /// The best usable path, for commands other than block I/O. `None` while no path is usable.
     #[must_use]
     pub fn lun(&self) -> Option<Lun> {
-        self.shared.best.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.best.lock().clone()
     }
 
     /// Stops accepting requests, waits for outstanding ones, and logs out on all paths.
@@ -124,7 +125,7 @@ impl Multipath {
 impl Shared {
     /// Stores the geometry that a path has read, and emits an event if it changed.
     fn update_geometry(&self, found: Geometry) {
-        let mut shown = self.geometry.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = self.geometry.lock();
         if *shown != found {
             *shown = found;
             drop(shown);
@@ -136,7 +137,7 @@ impl Shared {
 
 impl BlockDevice for Multipath {
     fn geometry(&self) -> Geometry {
-        self.shared.geometry.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.geometry.lock().clone()
     }
 
     fn refresh(&self) -> Refreshed {

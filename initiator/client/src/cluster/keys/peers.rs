@@ -3,10 +3,11 @@
 //! A copy of a cluster has the same tag, node IDs and reservation keys. Only its ports differ.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use lunkeep_common::name::{InitiatorPort, IscsiName};
 use lunkeep_common::scsi::persistent::{AnyTransportId, TransportId};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{ClaimKey, KeyKind, NodeId};
@@ -64,25 +65,21 @@ impl Peers {
     /// Replaces the initiator port fingerprints of all nodes. `None` matches any port, and is used for a node
     /// whose Lunkeep version is too old to report a fingerprint.
     pub fn learn(&self, known: BTreeMap<NodeId, Option<Origin>>) {
-        self.lock().current = known;
+        self.0.lock().current = known;
     }
 
     /// Sets the initiator port fingerprints that nodes had before they were reinstalled. These are still
     /// needed because the old ports may hold reservations.
     pub fn set_former(&self, former: impl IntoIterator<Item = (NodeId, Origin)>) {
-        self.lock().former = former.into_iter().collect();
+        self.0.lock().former = former.into_iter().collect();
     }
 
     /// Whether the initiator port `port` belongs to this cluster's node `node`. A node of a cloned cluster
     /// has the same ID, but different ports.
     pub(crate) fn have(&self, node: NodeId, port: &AnyTransportId) -> bool {
         let AnyTransportId::Iscsi(port) = port else { return false };
-        let Origins { current, former } = &*self.lock();
+        let Origins { current, former } = &*self.0.lock();
         current.get(&node).is_some_and(|known| known.is_none_or(|origin| origin.has(port)))
             || former.iter().any(|&(owner, origin)| owner == node && origin.has(port))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Origins> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

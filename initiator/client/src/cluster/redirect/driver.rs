@@ -6,11 +6,12 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lunkeep_common::scsi::persistent::Key;
+use parking_lot::Mutex;
 use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -79,14 +80,14 @@ impl Redirected {
     /// The current route of requests.
     #[must_use]
     pub fn route(&self) -> Route {
-        self.shared.lock().owner.route()
+        self.shared.state.lock().owner.route()
     }
 
     /// The reservation key used for this node's I/O: its own key, or that of the helper node that forwards
     /// the I/O.
     #[must_use]
     pub fn claim(&self) -> Key {
-        self.shared.lock().owner.claim()
+        self.shared.state.lock().owner.claim()
     }
 
     /// See [`Owner::redirect`].
@@ -133,7 +134,7 @@ impl Redirected {
     /// Fails all current and future requests, and drops the devices.
     pub fn end(&self, reason: &str) {
         self.shared.with(|owner, _| owner.lose(reason));
-        self.shared.lock().leave();
+        self.shared.state.lock().leave();
     }
 }
 
@@ -146,12 +147,8 @@ impl State {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn with(self: &Arc<Self>, change: impl FnOnce(&mut Owner, Duration)) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         change(&mut state.owner, self.began.elapsed());
         self.act(&mut state);
     }
@@ -163,7 +160,7 @@ impl Shared {
         result: std::result::Result<(Continued, Arc<dyn BlockDevice>), Refusal>,
         report: impl FnOnce(&mut Owner, std::result::Result<Continued, Refusal>, Duration),
     ) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Ok((_, device)) = &result {
             state.leave();
             (state.device, state.device_events) = (Some(Arc::clone(device)), Some(device.events()));
@@ -226,20 +223,20 @@ impl Shared {
 
 impl BlockDevice for Redirected {
     fn geometry(&self) -> Geometry {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let size = state.device.as_ref().map_or(0, |device| device.geometry().size);
         state.geometry.size = state.geometry.size.max(size);
         state.geometry.clone()
     }
 
     fn refresh(&self) -> Refreshed {
-        let device = self.shared.lock().device.clone();
+        let device = self.shared.state.lock().device.clone();
         device.map_or_else(|| Box::pin(async {}) as Refreshed, |device| device.refresh())
     }
 
     fn submit(&self, io: Io) -> Answer {
         let (request, (reply, answer)) = (io.name(), oneshot::channel());
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let id = state.owner.submit(io, self.shared.began.elapsed());
         state.replies.insert(id, reply);
         self.shared.act(&mut state);
@@ -251,7 +248,7 @@ impl BlockDevice for Redirected {
     }
 
     fn extents(&self, range: Range<u64>) -> Option<ExtentsAnswer> {
-        self.shared.lock().device.as_ref()?.extents(range)
+        self.shared.state.lock().device.as_ref()?.extents(range)
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {

@@ -5,9 +5,10 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -60,11 +61,7 @@ struct Shared {
     gone: watch::Sender<bool>,
 }
 
-impl Shared {
-    fn runs(&self) -> MutexGuard<'_, HashMap<u32, Known>> {
-        self.runs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+impl Shared {}
 
 /// Tracks the daemon's guard processes, which are its only children. Clones share their state.
 #[derive(Clone)]
@@ -181,7 +178,7 @@ impl Guard {
     ) -> Run {
         let run = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let (state, follow) = watch::channel(State::Asked);
-        self.shared.runs().insert(run, Known { name, state });
+        self.shared.runs.lock().insert(run, Known { name, state });
         self.ask(GuardRequest::Run { run, launch, whole, record: record.map(Box::new) });
         Run { guard: self.clone(), run, state: follow }
     }
@@ -210,7 +207,7 @@ impl Guard {
 
     async fn stops(&self) -> Stops {
         self.watch().await;
-        self.shared.stops.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.stops.lock().clone()
     }
 
     /// Kills the guard and all its descendants, and waits until they are dead.
@@ -303,7 +300,7 @@ async fn listen(
                 continue;
             }
             Answer::Output(run, line) => {
-                let name = shared.runs().get(&run).map(|known| known.name.clone());
+                let name = shared.runs.lock().get(&run).map(|known| known.name.clone());
                 if let Some(name) = name {
                     listener(&name, line);
                 }
@@ -313,7 +310,7 @@ async fn listen(
             Answer::Ended(run, exit) => (run, State::Ended(exit)),
         };
         let ended = matches!(state, State::Ended(_));
-        let mut runs = shared.runs();
+        let mut runs = shared.runs.lock();
         if let Some(known) = runs.get(&run) {
             known.state.send_replace(state);
         }
@@ -329,7 +326,7 @@ async fn listen(
         match serde_json::from_str(&line) {
             Ok(Report::Output { program, line }) => listener(&program, line),
             Ok(Report::Stopped { resource, result }) => {
-                shared.stops.lock().unwrap_or_else(PoisonError::into_inner).insert(resource, result);
+                shared.stops.lock().insert(resource, result);
             }
             Err(error) => tracing::warn!(%error, "invalid report from a watchdog"),
         }
@@ -338,7 +335,7 @@ async fn listen(
     // which must kill them.
     let ended = Arc::clone(&shared);
     drop(tokio::task::spawn_blocking(move || guards.ended(ended.pid, ended.cgroup.as_ref())).await);
-    let runs = std::mem::take(&mut *shared.runs());
+    let runs = std::mem::take(&mut *shared.runs.lock());
     for known in runs.into_values() {
         known.state.send_replace(State::Ended(Exit::Guard));
     }

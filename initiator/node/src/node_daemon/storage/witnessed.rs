@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use crate::block::delivery::Witnesses;
@@ -31,19 +32,15 @@ struct State {
 }
 
 impl WriteHistory {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads recently flushed blocks back through `route`, and fails if their content has changed.
     pub(super) async fn verify(&self, route: &dyn BlockDevice) -> Result<(), Refusal> {
-        self.lock().witnesses.suspect();
-        let requests: Vec<Io> = self.lock().witnesses.requests().collect();
+        self.0.lock().witnesses.suspect();
+        let requests: Vec<Io> = self.0.lock().witnesses.requests().collect();
         let reads: Vec<_> = requests.into_iter().map(|io| (route.submit(io.clone()), io)).collect();
         for (read, io) in reads {
             // A failed read says nothing about the content, so ignore it.
             if let (Ok(data), Io::Read { offset, .. }) = (read.await, io)
-                && !self.lock().witnesses.verify(offset, &data)
+                && !self.0.lock().witnesses.verify(offset, &data)
             {
                 return Err(Refusal::Taken("the LUN's content was replaced".into()));
             }
@@ -52,7 +49,7 @@ impl WriteHistory {
     }
 
     fn begin(&self, ranges: Vec<Range<u64>>) -> Change {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         ranges.iter().for_each(|range| state.witnesses.forget(range));
         let mut overlaps = false;
         for (_, other) in state.changes.values_mut().filter(|(other, _)| overlap(other, &ranges)) {
@@ -70,7 +67,7 @@ struct Change(WriteHistory, u64);
 
 impl Drop for Change {
     fn drop(&mut self) {
-        self.0.lock().changes.remove(&self.1);
+        self.0.0.lock().changes.remove(&self.1);
     }
 }
 
@@ -85,7 +82,7 @@ impl BlockDevice for Witnessed {
     fn submit(&self, io: Io) -> Answer {
         let history = self.history.clone();
         let change = io.changes_data().then(|| history.begin(io.changes()));
-        let covers = matches!(io, Io::Flush).then(|| history.lock().position);
+        let covers = matches!(io, Io::Flush).then(|| history.0.lock().position);
         let written = match &io {
             Io::Write { offset, data, force_unit_access } => {
                 Some((*offset, data.slice(..data.len().min(self.block_len)), *force_unit_access))
@@ -95,7 +92,7 @@ impl BlockDevice for Witnessed {
         let answer = self.device.submit(io);
         Box::pin(async move {
             let data = answer.await?;
-            let mut state = history.lock();
+            let mut state = history.0.lock();
             if let Some(covers) = covers {
                 state.witnesses.flushed(covers);
             }

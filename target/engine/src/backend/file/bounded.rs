@@ -6,8 +6,10 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::RecvTimeoutError;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::backend::pool::Pool;
 use crate::image::Storage;
@@ -18,7 +20,7 @@ use crate::tasks;
 static OVERDUE: Mutex<Vec<(PathBuf, Weak<()>)>> = Mutex::new(Vec::new());
 
 fn overdue() -> MutexGuard<'static, Vec<(PathBuf, Weak<()>)>> {
-    let mut calls = OVERDUE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut calls = OVERDUE.lock();
     calls.retain(|(_, running)| running.strong_count() > 0);
     calls
 }

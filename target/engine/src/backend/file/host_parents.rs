@@ -15,10 +15,12 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::UNIX_EPOCH;
 
 use uuid::Uuid;
+
+use parking_lot::Mutex;
 
 use super::bounded;
 use super::host_file::key_of;
@@ -70,7 +72,7 @@ impl ParentFolders {
     /// Returns a copy that finds the same files, but neither shares nor records open parents with `self`.
     #[doc(hidden)]
     pub fn separate(&self) -> Arc<Self> {
-        let goldens = self.goldens.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let goldens = self.goldens.lock().clone();
         Arc::new(Self { folders: self.folders.clone(), goldens: goldens.into(), ..Self::default() })
     }
 
@@ -79,7 +81,7 @@ impl ParentFolders {
     #[doc(hidden)]
     pub fn allow_golden(&self, golden: &Path) {
         let golden = golden.canonicalize();
-        self.goldens.lock().unwrap_or_else(PoisonError::into_inner).extend(golden);
+        self.goldens.lock().extend(golden);
     }
 
     /// Whether `parent` is below the directory of `child` or below a configured parent directory. Golden
@@ -97,7 +99,7 @@ impl ParentFolders {
         let chain = std::iter::successors(child, |file| self.files.of(file.key().ok()?));
         let ancestors: Vec<PathBuf> =
             chain.take(MAX_CHAIN_DEPTH).skip(1).map(|file| file.path().into()).collect();
-        let goldens = self.goldens.lock().unwrap_or_else(PoisonError::into_inner);
+        let goldens = self.goldens.lock();
         ancestors.into_iter().find(|path| goldens.contains(path))
     }
 
@@ -295,7 +297,7 @@ impl HostParents {
         below: &[FileKey],
         access: Access,
     ) -> Result<(Arc<HostFile>, Self), String> {
-        let is_golden = self.folders.goldens.lock().unwrap_or_else(PoisonError::into_inner).contains(path);
+        let is_golden = self.folders.goldens.lock().contains(path);
         if !is_golden && !self.allowed.iter().any(|folder| path.starts_with(folder)) {
             return Err(format!(
                 "{} is outside the directories allowed for parent images; add its directory with --parent-dir",
@@ -336,7 +338,7 @@ impl ParentSource for HostParents {
         // Also try golden images with the same file name, in case the parent has moved since the child was
         // created. A device node may even have another name after a reboot.
         let last = name.trim().rsplit(['/', '\\']).next().unwrap_or_default();
-        let goldens = self.folders.goldens.lock().unwrap_or_else(PoisonError::into_inner);
+        let goldens = self.folders.goldens.lock();
         let may_be_parent = |golden: &&PathBuf| golden.ends_with(last) || is_device_path(golden);
         let moved: Vec<_> = goldens.iter().filter(may_be_parent).cloned().map(Ok).collect();
         drop(goldens);
@@ -358,7 +360,7 @@ impl ParentSource for HostParents {
 
     fn shared(&self, key: FileKey) -> Option<Arc<dyn Disk>> {
         self.folders.files.link(self.child, key);
-        let disk = self.folders.open.lock().unwrap_or_else(PoisonError::into_inner).get(&key)?.upgrade();
+        let disk = self.folders.open.lock().get(&key)?.upgrade();
         // An overwritten parent may keep its identity, but the open disk's tables are then outdated.
         let files = &self.folders.files;
         disk.filter(|_| {
@@ -367,7 +369,7 @@ impl ParentSource for HostParents {
     }
 
     fn share(&self, key: FileKey, parent: &Arc<dyn Disk>) {
-        let mut open = self.folders.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.folders.open.lock();
         open.retain(|_, disk| disk.strong_count() > 0);
         open.insert(key, Arc::downgrade(parent));
     }

@@ -7,9 +7,10 @@ use std::fs::{File, Permissions, hard_link};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
 use rustix::io::Errno;
 use tempfile::TempPath;
@@ -288,7 +289,7 @@ pub fn imitate(file: &File, path: &Path) {
 /// Removes what a crash has left in `folder`. Reads it once per process, however many images it holds.
 pub fn remove_abandoned_once(folder: &Path) {
     static VISITED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-    let is_first = VISITED.lock().unwrap_or_else(PoisonError::into_inner).insert(folder.into());
+    let is_first = VISITED.lock().insert(folder.into());
     if is_first {
         remove_abandoned(folder);
     }

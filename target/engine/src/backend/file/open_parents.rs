@@ -2,7 +2,9 @@
 //! those files.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::host_file::HostFile;
 use crate::image::FileKey;
@@ -23,13 +25,9 @@ struct Inner {
 }
 
 impl OpenParents {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a file that was opened as a possible parent or extent of `image`.
     pub(super) fn opened(&self, image: FileKey, key: FileKey, file: &Arc<HostFile>) {
-        let Inner { files, parent_of, references } = &mut *self.lock();
+        let Inner { files, parent_of, references } = &mut *self.0.lock();
         let before = files.len();
         files.retain(|(_, file)| file.strong_count() > 0);
         if files.len() < before {
@@ -43,7 +41,7 @@ impl OpenParents {
 
     /// Records that `parent` is the parent of `child`.
     pub(super) fn link(&self, child: FileKey, parent: FileKey) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let newest = inner.files.iter().rfind(|(key, _)| *key == parent).map(|(_, file)| file.clone());
         inner.parent_of.insert(child, (parent, newest.unwrap_or_default()));
     }
@@ -55,7 +53,7 @@ impl OpenParents {
 
     /// The open parents and extents of `image`, at any depth.
     pub fn dependencies(&self, image: FileKey) -> Vec<Arc<HostFile>> {
-        let (inner, mut found, mut next) = (self.lock(), HashSet::new(), vec![image]);
+        let (inner, mut found, mut next) = (self.0.lock(), HashSet::new(), vec![image]);
         while let Some(image) = next.pop() {
             let named = inner.references.iter().filter(|(from, _)| *from == image).map(|(_, to)| *to);
             next.extend(named.filter(|key| found.insert(*key)));
@@ -70,7 +68,8 @@ impl OpenParents {
 
     /// Every open handle of the parent `key`.
     pub(super) fn handles(&self, key: FileKey) -> Vec<Arc<HostFile>> {
-        self.lock()
+        self.0
+            .lock()
             .files
             .iter()
             .filter(|(known, _)| *known == key)
@@ -80,7 +79,7 @@ impl OpenParents {
 
     /// The open parent of `child`.
     pub fn of(&self, child: FileKey) -> Option<Arc<HostFile>> {
-        let inner = self.lock();
+        let inner = self.0.lock();
         let (parent, own) = inner.parent_of.get(&child)?;
         let mut handles = inner.files.iter().filter(|(key, _)| key == parent);
         own.upgrade().or_else(|| handles.find_map(|(_, file)| file.upgrade()))

@@ -3,9 +3,10 @@
 //! The call only tries: what it skips, the caller submits as ordinary requests. If a transfer hangs, the
 //! caller gets the outcomes of the others as soon as the standby thread has taken over the loop.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::super::buffer::Buffer;
 use super::super::request::{Completer, Request};
@@ -137,12 +138,8 @@ struct Reporter {
 }
 
 impl Reporter {
-    fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn report(&self, data: Option<Buffer>) {
-        let mut progress = self.lock();
+        let mut progress = self.progress.lock();
         let Some(done) = progress.done.take() else { return };
         let each = std::mem::take(&mut progress.each).into_iter().map(|outcome| match outcome {
             Some(outcome) if data.is_some() => outcome,
@@ -191,12 +188,12 @@ impl Call for Transfers {
         let Self { io, read_len, reporter } = *self;
         let mut data = Buffer::new(read_len);
         let mut unfilled = &mut data[..];
-        let mut progress = reporter.lock();
+        let mut progress = reporter.progress.lock();
         for at in 0..progress.each.len() {
             let Some(Outcome::Skipped(transfer)) = progress.each[at].take() else { break };
             drop(progress);
             let outcome = io.attempt(transfer, &mut unfilled);
-            progress = reporter.lock();
+            progress = reporter.progress.lock();
             if let Some(late) = progress.late.take() {
                 drop((progress, io));
                 return late.complete(Ok(outcome.without_data()));

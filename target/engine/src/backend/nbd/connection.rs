@@ -7,13 +7,14 @@
 use std::collections::VecDeque;
 use std::io::{self, BufReader, ErrorKind, IoSlice};
 use std::net::Shutdown;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::task::{Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lunkeep_common::nbd_wire::{Command, Request};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 use socket2::Socket;
 
@@ -155,33 +156,29 @@ impl Connection {
         Ok(connection)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a background flush is due.
     pub(super) fn needs_flush(&self) -> bool {
-        self.lock().needs_flush()
+        self.state.lock().needs_flush()
     }
 
     pub(super) fn is_poisoned(&self) -> bool {
-        self.lock().is_poisoned
+        self.state.lock().is_poisoned
     }
 
     /// The reason why the connection ended, once new jobs fail.
     pub(super) fn failure(&self) -> Option<String> {
-        let state = self.lock();
+        let state = self.state.lock();
         state.end.clone().filter(|_| state.is_over)
     }
 
     /// Whether all completed writes are still in the server's cache or storage.
     pub(super) fn is_intact(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         !state.is_poisoned && (state.end.is_none() || state.changes == state.flushed)
     }
 
     pub(super) fn submit(self: &Arc<Self>, job: Job) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_flush = matches!(job.action, Action::Flush { .. });
         if state.is_poisoned && (is_flush || job.changes_data()) {
             drop(state);
@@ -210,7 +207,7 @@ impl Connection {
 
     /// Closes the connection once it is idle. `done` completes when it has ended.
     pub(super) fn disconnect(self: &Arc<Self>, done: Completer<()>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.is_over {
             return done.complete(Ok(()));
         }
@@ -220,10 +217,10 @@ impl Connection {
 
     /// Closes the connection without a flush, and kills the server if this process started it.
     pub(super) fn abort(&self) {
-        self.lock().is_aborted = true;
+        self.state.lock().is_aborted = true;
         self.server.kill();
         drop(self.socket.shutdown(Shutdown::Both));
-        drop(self.has_ended.wait_timeout_while(self.lock(), ABORT_TIMEOUT, |state| !state.is_over));
+        self.has_ended.wait_while_for(&mut self.state.lock(), |state| !state.is_over, ABORT_TIMEOUT);
     }
 
     fn send(&self) -> io::Result<()> {
@@ -243,7 +240,7 @@ impl Connection {
             }
             out.clear();
         }
-        if self.lock().end.is_none() {
+        if self.state.lock().end.is_none() {
             let request = Request { flags: 0, command: Command::Disconnect, cookie: 0, offset: 0, len: 0 };
             drop(self.send_all(&[request.encode()]));
             drop(self.socket.shutdown(Shutdown::Both));
@@ -254,7 +251,7 @@ impl Connection {
     /// Waits up to [`WRITE_PAUSE`] for requests, and encodes them into `out`. Returns how many change data and
     /// whether any may cause the server to write to the image, or `None` if the connection is closing.
     fn take_requests(&self, out: &mut Vec<Bytes>) -> Option<(isize, bool)> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let (mut changes, mut writes, mut has_waited) = (0, false, false);
         while state.end.is_none() {
             while !state.is_shutting_down
@@ -279,7 +276,7 @@ impl Connection {
                 break;
             }
             state.is_sender_waiting = true;
-            state = self.has_work.wait_timeout(state, WRITE_PAUSE).unwrap_or_else(PoisonError::into_inner).0;
+            self.has_work.wait_for(&mut state, WRITE_PAUSE);
             has_waited = true;
         }
         None
@@ -309,7 +306,7 @@ impl Connection {
                 Err(error) => break error,
             }
             if stream.buffer().is_empty() {
-                let in_flight = self.lock().in_flight;
+                let in_flight = self.state.lock().in_flight;
                 coalescing.pause(Instant::now(), in_flight).into_iter().for_each(thread::sleep);
             }
         };
@@ -320,7 +317,7 @@ impl Connection {
     fn end(self: &Arc<Self>, error: &io::Error, send_error: &mpsc::Receiver<io::Error>) {
         let has_closed = error.kind() == ErrorKind::UnexpectedEof;
         let failed = |error: &io::Error| format!("the connection to the NBD server has failed: {error}");
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mut reason = match has_closed {
             _ if state.is_shutting_down => "the NBD server is shutting down".to_owned(),
             true => "the NBD server has closed the connection".to_owned(),
@@ -339,14 +336,14 @@ impl Connection {
         let timeout = drain_error.iter().chain(&send_error).chain([error]).find(|error| is_timeout(error));
         reason = ended.err().or_else(|| timeout.map(failed)).unwrap_or(reason);
 
-        let sent = std::mem::take(&mut self.lock().sent);
+        let sent = std::mem::take(&mut self.state.lock().sent);
         let (writes, others): (Vec<_>, Vec<_>) = sent.into_values().partition(Job::changes_data);
         self.fail_new_jobs(&reason);
         others.into_iter().for_each(|job| job.fail(&reason));
         while !writes.is_empty()
             && let Err(advice) = self.server.finish(writes.len().cast_signed(), timeout.is_some())
         {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if state.is_aborted {
                 break;
             }
@@ -354,12 +351,12 @@ impl Connection {
             drop(state);
             thread::sleep(PROBE_INTERVAL);
         }
-        self.lock().end = Some(reason.clone());
+        self.state.lock().end = Some(reason.clone());
         writes.into_iter().for_each(|job| job.fail(&reason));
     }
 
     fn fail_new_jobs(self: &Arc<Self>, reason: &str) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.end, state.is_over) = (Some(reason.into()), true);
         let (queued, closing) = (std::mem::take(&mut state.queued), state.closing.take());
         drop(state);
@@ -374,12 +371,13 @@ impl Connection {
     fn receive_reply(self: &Arc<Self>, stream: &mut impl io::Read) -> io::Result<u64> {
         let header = Header::read(stream)?;
         let cookie = header.cookie;
-        let mut job = self.lock().sent.remove(&cookie).ok_or_else(|| violation("a reply to no request"))?;
+        let mut job =
+            self.state.lock().sent.remove(&cookie).ok_or_else(|| violation("a reply to no request"))?;
         let (len, is_complete) = (job.len(), header.read_payload(stream, &mut job));
         if matches!(is_complete, Ok(true)) {
             self.complete(job);
         } else {
-            self.lock().sent.insert(cookie, job);
+            self.state.lock().sent.insert(cookie, job);
         }
         is_complete.map(|_| len)
     }
@@ -389,7 +387,7 @@ impl Connection {
             // A record that still shows the write is safe.
             drop(self.server.count_writes(-1));
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let (has_failed, syncs) = (job.error.is_some(), job.syncs(&self.export));
         // After a failed sync, the success of a concurrent sync does not prove that the data is durable.
         let is_void = state.is_poisoned && syncs;

@@ -4,9 +4,10 @@ use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, LazyLock, mpsc};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tokio::sync::watch;
@@ -82,7 +83,7 @@ impl Process {
             drop(command);
             match spawned {
                 Ok(child) => {
-                    supervised.lock().pid = Some(Pid::from_child(&child));
+                    supervised.state.lock().pid = Some(Pid::from_child(&child));
                     TASKS_NEEDED.send_modify(|tasks| *tasks += TASKS_MAX);
                     drop(report.send(Ok(())));
                     let end = supervised.supervise(child, &image);
@@ -90,7 +91,7 @@ impl Process {
                     // Drop the files only after the child has exited, because that releases the child's locks
                     // too.
                     drop(files);
-                    supervised.lock().end = Some(end);
+                    supervised.state.lock().end = Some(end);
                     supervised.has_ended.notify_all();
                 }
                 Err(error) => drop(report.send(Err(error))),
@@ -99,10 +100,6 @@ impl Process {
         let started = started.recv().map_err(io::Error::other)?;
         started.map_err(|error| io::Error::new(error.kind(), format!("cannot start {PROGRAM}: {error}")))?;
         Ok(process)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn supervise(&self, mut child: Child, image: &Path) -> io::Result<ExitStatus> {
@@ -121,36 +118,37 @@ impl Process {
                 if count <= LOGGED_LINES_MAX {
                     tracing::warn!(image = %image.display(), "{PROGRAM}: {text}");
                 }
-                text.clone_into(&mut self.lock().last_line);
+                text.clone_into(&mut self.state.lock().last_line);
                 line.clear();
             }
         }
         let exited = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         while matches!(waitid(WaitId::Pid(Pid::from_child(&child)), exited), Err(Errno::INTR)) {}
-        self.lock().pid = None;
+        self.state.lock().pid = None;
         child.wait()
     }
 
     pub(super) fn kill(&self) {
-        if let Some(pid) = self.lock().pid {
+        if let Some(pid) = self.state.lock().pid {
             let _ = kill_process(pid, Signal::KILL);
         }
     }
 
     /// Waits up to `timeout` for the process to exit, and returns whether it has.
     pub(super) fn wait(&self, timeout: Duration) -> bool {
-        let waited = self.has_ended.wait_timeout_while(self.lock(), timeout, |state| state.end.is_none());
-        waited.unwrap_or_else(PoisonError::into_inner).0.end.is_some()
+        let mut state = self.state.lock();
+        self.has_ended.wait_while_for(&mut state, |state| state.end.is_none(), timeout);
+        state.end.is_some()
     }
 
     /// Whether the process has exited with status 0.
     pub(super) fn has_succeeded(&self) -> bool {
-        matches!(self.lock().end, Some(Ok(status)) if status.success())
+        matches!(self.state.lock().end, Some(Ok(status)) if status.success())
     }
 
     /// Describes how the process ended.
     pub(super) fn describe_end(&self) -> String {
-        let state = self.lock();
+        let state = self.state.lock();
         let status = state.end.as_ref().and_then(|end| end.as_ref().ok());
         match (status.and_then(ExitStatus::signal), state.last_line.as_str()) {
             (Some(signal), _) => format!("{PROGRAM} was killed by signal {signal}"),

@@ -1,7 +1,7 @@
 //! Changes the authentication, access lists and redirection of a running target.
 
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::IscsiName;
@@ -50,21 +50,20 @@ pub enum SessionPolicy {
 impl ServerHandle {
     /// Sets the authentication for new discovery sessions.
     pub fn set_discovery_authentication(&self, authentication: Authentication) {
-        let asked = self.shared.discovery_authentication.write();
-        *asked.unwrap_or_else(PoisonError::into_inner) = authentication;
+        *self.shared.discovery_authentication.write() = authentication;
     }
 
     /// Sets the source addresses that may use discovery.
     #[doc(hidden)]
     pub fn set_discovery_sources(&self, sources: Sources) {
-        *self.shared.discovery_sources.write().unwrap_or_else(PoisonError::into_inner) = sources;
+        *self.shared.discovery_sources.write() = sources;
     }
 
     /// Sets the name patterns of single-path initiators. Their future logins are redirected to the gateway
     /// that owns their LUNs.
     #[doc(hidden)]
     pub fn set_single_path(&self, initiators: Vec<NamePattern>) {
-        *self.shared.single_path.write().unwrap_or_else(PoisonError::into_inner) = initiators;
+        *self.shared.single_path.write() = initiators;
     }
 
     /// Replaces a target's settings. A session is asked to log out if its initiator or credentials are no

@@ -4,9 +4,9 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
@@ -23,13 +23,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(4);
 
 static POOL: Mutex<Vec<OwnedFd>> = Mutex::new(Vec::new());
 
-fn pool() -> MutexGuard<'static, Vec<OwnedFd>> {
-    POOL.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Fills the pool as far as descriptors are available.
 pub fn reserve() {
-    let mut pool = pool();
+    let mut pool = POOL.lock();
     let missing = SPARES - pool.len();
     pool.extend((0..missing).map_while(|_| eventfd(0, EventfdFlags::CLOEXEC).ok()));
 }
@@ -69,7 +65,7 @@ pub(crate) fn with_file<T>(
     let mut opened = open();
     let mut retries = 0;
     while opened.as_ref().is_err_and(exhausted) && retries < RETRIES {
-        if pool().pop().is_none() {
+        if POOL.lock().pop().is_none() {
             std::thread::sleep(RETRY_PAUSE);
         }
         retries += 1;

@@ -43,18 +43,18 @@ impl AreaFile for Arc<Mutex<Volatile>> {
     }
 
     fn load(&mut self, _len: usize) -> io::Result<Option<Vec<u8>>> {
-        let mut file = self.lock().unwrap();
+        let mut file = self.lock();
         file.sync();
         Ok(file.durable.clone())
     }
 
     fn create(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.lock().unwrap().durable = Some(bytes.to_vec());
+        self.lock().durable = Some(bytes.to_vec());
         Ok(())
     }
 
     fn write(&mut self, parts: &[(usize, &[u8])], sync: bool) -> io::Result<()> {
-        let mut file = self.lock().unwrap();
+        let mut file = self.lock();
         for (offset, bytes) in parts {
             file.pending.extend((*offset..).step_by(512).zip(bytes.chunks(512).map(<[u8]>::to_vec)));
         }
@@ -75,7 +75,7 @@ impl AreaFile for Arc<Mutex<Volatile>> {
     }
 
     fn is_missing(&self) -> bool {
-        self.lock().unwrap().durable.is_none()
+        self.lock().durable.is_none()
     }
 }
 
@@ -90,12 +90,12 @@ fn write_is_atomic_across_power_cut() {
     let (mut area, mut file) = over(None);
     for value in 1..=6 {
         area.write(&[value; SPAN], 512).unwrap();
-        let cuts = std::mem::take(&mut file.lock().unwrap().cuts);
+        let cuts = std::mem::take(&mut file.lock().cuts);
         for cut in &cuts {
             let found = read(&over(Some(cut.clone())).0, 512, SPAN).unwrap();
             assert!(found == [value; SPAN] || found == [value - 1; SPAN], "write {value} is torn");
         }
-        let durable = file.lock().unwrap().durable.clone();
+        let durable = file.lock().durable.clone();
         assert!(read(&over(durable).0, 512, SPAN).unwrap() == [value; SPAN], "write {value} is not durable");
         if value % 3 == 0 {
             // Continue from a file whose mirror write was torn.
@@ -108,13 +108,13 @@ fn write_is_atomic_across_power_cut() {
 fn read_never_returns_data_of_failed_write() {
     let (area, file) = over(None);
     area.write(&[1; 512], 0).unwrap();
-    file.lock().unwrap().fails_sync = true;
+    file.lock().fails_sync = true;
     area.write(&[2; 512], 0).unwrap_err();
-    let after_restart = || read(&over(file.lock().unwrap().with(|_| true)).0, 0, 512).unwrap();
+    let after_restart = || read(&over(file.lock().with(|_| true)).0, 0, 512).unwrap();
     assert_eq!(after_restart(), [2; 512], "control: the failed write is in the file");
     read(&area, 0, 512).unwrap_err();
     assert!(!area.read_cached_at(&mut [0; 512], 0).unwrap());
-    file.lock().unwrap().fails_sync = false;
+    file.lock().fails_sync = false;
     assert_eq!(read(&area, 0, 512).unwrap(), [1; 512]);
     assert_eq!(after_restart(), [1; 512]);
 }

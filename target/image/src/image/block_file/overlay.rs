@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
 
 use crate::image::{BlockFile, FileVersion, Storage};
 use crate::limits::MAX_VHDX_OVERLAY_PAGES;
@@ -39,14 +41,6 @@ impl Overlay {
         let len = inner.len()?;
         let changes = RwLock::new(Changes { len, inner_len: len, ..Changes::default() });
         Ok(Arc::new(Self { inner: Arc::clone(inner), changes }))
-    }
-
-    fn changes(&self) -> RwLockReadGuard<'_, Changes> {
-        self.changes.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn changes_mut(&self) -> RwLockWriteGuard<'_, Changes> {
-        self.changes.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -119,11 +113,11 @@ fn copy(from: &[u8], from_at: u64, to: &mut [u8], to_at: u64) {
 
 impl BlockFile for Overlay {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.changes().len)
+        Ok(self.changes.read().len)
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        let changes = self.changes();
+        let changes = self.changes.read();
         if span(buf, offset).end > changes.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -131,7 +125,7 @@ impl BlockFile for Overlay {
     }
 
     fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
-        let is_changed = self.changes().touch(&span(buf, offset));
+        let is_changed = self.changes.read().touch(&span(buf, offset));
         Ok(!is_changed && self.inner.read_cached_at(buf, offset)?)
     }
 
@@ -148,7 +142,7 @@ impl BlockFile for Overlay {
     }
 
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], mut offset: u64) -> io::Result<()> {
-        let mut changes = self.changes_mut();
+        let mut changes = self.changes.write();
         for buf in bufs {
             let range = span(buf, offset);
             for start in with_first_page(&range).step_by(PAGE_LEN) {
@@ -171,7 +165,7 @@ impl BlockFile for Overlay {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut changes = self.changes_mut();
+        let mut changes = self.changes.write();
         let removed = len..changes.len;
         changes.len = len;
         changes.inner_len = changes.inner_len.min(len);
@@ -183,7 +177,7 @@ impl BlockFile for Overlay {
     }
 
     fn zero_range(&self, range: Range<u64>) -> io::Result<()> {
-        self.changes_mut().zero(range)
+        self.changes.write().zero(range)
     }
 
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {
@@ -196,7 +190,7 @@ impl BlockFile for Overlay {
 
     /// A page of the overlay counts as data even where the file has a hole. So may a zeroed range.
     fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
-        let changes = self.changes();
+        let changes = self.changes.read();
         let inner = if offset < changes.inner_len { self.inner.next_data(offset)? } else { None };
         let inner = inner.map(|data| data.start..data.end.min(changes.inner_len));
         let page = changes.pages.range(offset - offset % PAGE..).next();

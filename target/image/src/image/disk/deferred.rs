@@ -6,7 +6,9 @@
 
 use std::fmt;
 use std::io::{self, IoSlice};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::RwLock;
 
 use super::is_out_of_space;
 use crate::image::block_file::overlay::Overlay;
@@ -63,13 +65,13 @@ impl DeferredDisk {
 
     fn read<T>(&self, read: impl FnOnce(&dyn Disk) -> T) -> T {
         let is_deferred = self.recovered.get().is_none();
-        let _shared = is_deferred.then(|| self.recover.read().unwrap_or_else(PoisonError::into_inner));
+        let _shared = is_deferred.then(|| self.recover.read());
         read(self.current())
     }
 
     fn writable(&self) -> Result<&dyn Disk, DiskError> {
         if self.recovered.get().is_none() {
-            let mut pending = self.recover.write().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = self.recover.write();
             if let Some(recover) = &*pending {
                 let disk =
                     recover(Arc::clone(&self.file)).map_err(|error| match is_out_of_space(&error) {
@@ -157,7 +159,7 @@ impl Disk for DeferredDisk {
 
     fn close(&self) -> Result<(), DiskError> {
         let flushed = self.flushable().map(drop);
-        let mut pending = self.recover.write().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.recover.write();
         *pending = None;
         flushed.and(self.current().close())
     }

@@ -9,7 +9,8 @@ use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use parking_lot::RwLock;
 
 use super::bitmap;
 use crate::limits::MAX_VHD_BITMAP_MEMORY;
@@ -52,14 +53,6 @@ impl Bitmaps {
         }
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, HashMap<u32, Entry>> {
-        self.entries.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, HashMap<u32, Entry>> {
-        self.entries.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Calls `look` with the bitmap of `block`, which is at file offset `at`, using `load` on a cache miss.
     /// The caller holds the block's lock.
     pub(super) fn with<T>(
@@ -68,16 +61,16 @@ impl Bitmaps {
         load: impl FnOnce(&mut [u8]) -> io::Result<()>,
         look: impl FnOnce(&[u8]) -> T,
     ) -> io::Result<T> {
-        if let Some(entry) = self.read().get(&block) {
+        if let Some(entry) = self.entries.read().get(&block) {
             return Ok(look(&entry.bits));
         }
-        let mut entries = self.write();
+        let mut entries = self.entries.write();
         Ok(look(&self.entry(&mut entries, (block, at), load)?.bits))
     }
 
     /// Like [`Bitmaps::with`], but returns `None` instead of blocking.
     pub(super) fn try_with<T>(&self, block: u32, look: impl FnOnce(&[u8]) -> T) -> Option<T> {
-        Some(look(&self.entries.try_read().ok()?.get(&block)?.bits))
+        Some(look(&self.entries.try_read()?.get(&block)?.bits))
     }
 
     /// Sets the bits of `sectors`, whose data must already be written to the file. Calls `changed` if any bit
@@ -90,7 +83,7 @@ impl Bitmaps {
         of: u64,
         changed: impl FnOnce(),
     ) -> io::Result<bool> {
-        let mut entries = self.write();
+        let mut entries = self.entries.write();
         let entry = self.entry(&mut entries, (block, at), load)?;
         if !bitmap::runs(&entry.bits, sectors.clone()).all(|(_, set)| set) {
             changed();
@@ -123,17 +116,17 @@ impl Bitmaps {
         bitmap::set(&mut bits, sectors);
         let mut entry = Entry { at, bits, dirty: false, taken: false };
         self.count(&mut entry.dirty, true);
-        self.write().insert(block, entry);
+        self.entries.write().insert(block, entry);
     }
 
     /// Whether a flush may be writing the bitmap of `block`.
     pub(super) fn is_taken(&self, block: u32) -> bool {
-        self.read().get(&block).is_some_and(|entry| entry.taken)
+        self.entries.read().get(&block).is_some_and(|entry| entry.taken)
     }
 
     /// Drops the bitmap of a block that was deallocated.
     pub(super) fn forget(&self, block: u32) {
-        if let Some(mut entry) = self.write().remove(&block) {
+        if let Some(mut entry) = self.entries.write().remove(&block) {
             self.count(&mut entry.dirty, false);
         }
     }
@@ -157,7 +150,7 @@ impl Bitmaps {
 
     /// Returns copies of the dirty bitmaps, and marks them as being flushed.
     pub(super) fn take_dirty(&self) -> Vec<DirtyBits> {
-        let mut entries = self.write();
+        let mut entries = self.entries.write();
         let dirty = entries.iter_mut().filter(|(_, entry)| entry.dirty);
         let taken = dirty.map(|(block, entry)| {
             self.count(&mut entry.dirty, false);
@@ -178,7 +171,7 @@ impl Bitmaps {
     }
 
     fn end(&self, taken: &[DirtyBits], again: bool) {
-        let mut entries = self.write();
+        let mut entries = self.entries.write();
         for bits in taken {
             if let Some(entry) = entries.get_mut(&bits.block).filter(|entry| entry.at == bits.at) {
                 entry.taken = false;

@@ -22,8 +22,10 @@
 
 use std::io::IoSlice;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::bitmap;
 use super::bits::Bitmaps;
@@ -144,11 +146,11 @@ impl DynamicDisk {
     }
 
     pub(super) fn lock_shared(&self, block: u32) -> Option<RwLockReadGuard<'_, ()>> {
-        self.stripe(block).map(|lock| lock.read().unwrap_or_else(PoisonError::into_inner))
+        self.stripe(block).map(|lock| lock.read())
     }
 
     pub(super) fn lock_exclusive(&self, block: u32) -> Option<RwLockWriteGuard<'_, ()>> {
-        self.stripe(block).map(|lock| lock.write().unwrap_or_else(PoisonError::into_inner))
+        self.stripe(block).map(|lock| lock.write())
     }
 
     /// Whether I/O through an `Extent` may be in flight on `block`. The caller holds the block's lock
@@ -158,7 +160,7 @@ impl DynamicDisk {
     }
 
     pub(super) fn lock_space(&self) -> MutexGuard<'_, Space> {
-        self.space.lock().unwrap_or_else(PoisonError::into_inner)
+        self.space.lock()
     }
 
     pub(super) fn payload(&self, at: u64, within: u64) -> u64 {
@@ -322,7 +324,7 @@ impl DynamicDisk {
         let blocks = first.block as usize..=covered.last().unwrap_or(first).block as usize;
         // Holding a block lock makes `close` wait.
         let _shared = self.lock_shared(0);
-        let map = map.lock().unwrap_or_else(PoisonError::into_inner);
+        let map = map.lock();
         self.health.writable()?;
         if map.retain(&*self.file, |block| !blocks.contains(&block)).map_err(DiskError::of_write)? {
             self.unsynced.store(true, Ordering::Release);
@@ -370,7 +372,7 @@ impl Disk for DynamicDisk {
         for piece in self.pieces(offset, len) {
             let (now, later) = rest.split_at_mut(usize::try_from(piece.len).unwrap_or(0));
             rest = later;
-            let Some(Ok(_shared)) = self.stripe(piece.block).map(RwLock::try_read) else {
+            let Some(_shared) = self.stripe(piece.block).and_then(RwLock::try_read) else {
                 return Ok(false);
             };
             self.health.readable()?;
@@ -395,7 +397,7 @@ impl Disk for DynamicDisk {
 
     fn map(&self, offset: u64, len: u64, access: Access) -> Option<Extent> {
         let piece = self.pieces(offset, len).next().filter(|piece| piece.len == len)?;
-        let _shared = self.stripe(piece.block)?.try_read().ok().filter(|_| self.health.allows(access))?;
+        let _shared = self.stripe(piece.block)?.try_read().filter(|_| self.health.allows(access))?;
         let writes = access == Access::ReadWrite;
         if writes && self.first_write.is_pending() {
             return None;
@@ -404,7 +406,7 @@ impl Disk for DynamicDisk {
             Some(at) if self.table.fullness(piece.block) == Fullness::Full => {
                 // If the journal failed to record a change, refuse to map the range for writing. The caller
                 // then uses `write_at`, which flushes.
-                if writes && self.space.try_lock().ok()?.journal.is_incomplete() {
+                if writes && self.space.try_lock()?.journal.is_incomplete() {
                     return None;
                 }
                 let extent = self.file.extent(self.payload(at, piece.within), len)?;
@@ -491,8 +493,7 @@ impl Disk for DynamicDisk {
             return state;
         }
         // Wait for operations in progress. Later ones find the disk closed.
-        let _all: Vec<_> =
-            self.stripes.iter().map(|lock| lock.write().unwrap_or_else(PoisonError::into_inner)).collect();
+        let _all: Vec<_> = self.stripes.iter().map(|lock| lock.write()).collect();
         if self.health.access() == Access::ReadOnly || matches!(state, Err(DiskError::Poisoned)) {
             return state;
         }

@@ -1,10 +1,11 @@
 //! Kills a simulated process after each write to the image or its sidecar, including during recovery.
 
 use std::io::IoSlice;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use uuid::Uuid;
+
+use parking_lot::Mutex;
 
 use super::*;
 use crate::image::{
@@ -59,7 +60,7 @@ impl Process {
     }
 
     fn sidecar(&self) -> Option<Arc<MemoryFile>> {
-        self.sidecar.lock().unwrap().clone()
+        self.sidecar.lock().clone()
     }
 
     fn change(&self) -> io::Result<()> {
@@ -101,13 +102,13 @@ impl BlockFile for Process {
                 return Err(io::ErrorKind::PermissionDenied.into());
             }
             self.change()?;
-            *self.sidecar.lock().unwrap() = Some(Arc::default());
+            *self.sidecar.lock() = Some(Arc::default());
         }
         Ok(self.sidecar().map(|file| Arc::new(Self { file, ..self.clone() }) as _))
     }
     fn drop_companion(&self) {
         if self.change().is_ok() {
-            *self.sidecar.lock().unwrap() = None;
+            *self.sidecar.lock() = None;
         }
     }
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -1,7 +1,9 @@
 //! An open VHD file and its link to its parent.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::fingerprint::Fingerprint;
 use super::layout::Layout;
@@ -40,7 +42,7 @@ impl ParentLink {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Option<Fingerprint>> {
-        self.fingerprint.lock().unwrap_or_else(PoisonError::into_inner)
+        self.fingerprint.lock()
     }
 }
 

@@ -16,9 +16,10 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
 use super::bat::{Entry, PAGE_ENTRIES, PAGE_LEN};
@@ -177,7 +178,7 @@ impl BatPages {
     pub(super) fn record_changes(&self, pages: impl Iterator<Item = u32>) -> Recording<'_> {
         self.recording.fetch_add(1, Ordering::SeqCst);
         for page in pages {
-            if let Some(slot) = write(&self.shard(page).pages).get_mut(&page) {
+            if let Some(slot) = self.shard(page).pages.write().get_mut(&page) {
                 self.record(page, slot);
             }
         }
@@ -187,7 +188,7 @@ impl BatPages {
     /// Completes `pages` in the sidecar. A flush does so between copying and logging them.
     pub(super) fn end_lags(&self, pages: &BTreeSet<u32>) {
         for page in pages {
-            if let Some(slot) = write(&self.shard(*page).pages).get_mut(page) {
+            if let Some(slot) = self.shard(*page).pages.write().get_mut(page) {
                 self.end_lag(*page, slot);
             }
         }
@@ -197,7 +198,7 @@ impl BatPages {
     pub(super) fn forbid_lag(&self) {
         self.recording.fetch_add(1, Ordering::SeqCst);
         for shard in &self.shards {
-            write(&shard.pages).iter_mut().for_each(|(page, slot)| self.end_lag(*page, slot));
+            shard.pages.write().iter_mut().for_each(|(page, slot)| self.end_lag(*page, slot));
         }
     }
 
@@ -216,14 +217,14 @@ impl BatPages {
     pub(super) fn bitmap_at(&self, chunk: u64) -> Option<u64> {
         match &self.place {
             Place::Table(_) => None,
-            Place::Bitmaps(known) => read(known).get(&chunk).copied(),
+            Place::Bitmaps(known) => known.read().get(&chunk).copied(),
         }
     }
 
     /// Records the file offset of the bitmap of `chunk`, which never changes.
     pub(super) fn learn_bitmap(&self, chunk: u64, offset: u64) {
         if let Place::Bitmaps(known) = &self.place {
-            write(known).insert(chunk, offset);
+            known.write().insert(chunk, offset);
         }
     }
 
@@ -233,7 +234,7 @@ impl BatPages {
     /// Fails if the page cannot be read.
     pub(super) fn look<T>(&self, page: u32, look: impl Fn(&[u64; PAGE_ENTRIES]) -> T) -> io::Result<T> {
         loop {
-            if let Some(slot) = read(&self.shard(page).pages).get(&page) {
+            if let Some(slot) = self.shard(page).pages.read().get(&page) {
                 slot.used.store(true, Ordering::Relaxed);
                 return Ok(look(&slot.entries));
             }
@@ -249,7 +250,7 @@ impl BatPages {
         as_recorded: bool,
         look: impl FnOnce(&[u64; PAGE_ENTRIES]) -> T,
     ) -> Option<T> {
-        let pages = self.shard(page).pages.try_read().ok()?;
+        let pages = self.shard(page).pages.try_read()?;
         let slot = pages.get(&page)?;
         if !slot.used.load(Ordering::Relaxed) {
             slot.used.store(true, Ordering::Relaxed);
@@ -271,8 +272,8 @@ impl BatPages {
     ) -> Result<(), DiskError> {
         loop {
             {
-                let mut dirty = self.dirty();
-                if let Some(slot) = write(&self.shard(page).pages).get_mut(&page) {
+                let mut dirty = self.dirty.lock();
+                if let Some(slot) = self.shard(page).pages.write().get_mut(&page) {
                     slot.used.store(true, Ordering::Relaxed);
                     if !self.is_changed(page) {
                         if !change(&mut slot.entries.clone()) {
@@ -312,7 +313,7 @@ impl BatPages {
     /// Fails if the page cannot be read.
     pub(super) fn get(&self, index: u64) -> io::Result<Lookup> {
         loop {
-            if let Some(found) = self.find(&read(&self.shard(place(index).0).pages), index) {
+            if let Some(found) = self.find(&self.shard(place(index).0).pages.read(), index) {
                 return Ok(found);
             }
             self.load(place(index).0)?;
@@ -322,7 +323,7 @@ impl BatPages {
     /// Returns the entry at `index`, or `None` if that would block. Does not wait for the shard's lock,
     /// because an update holds that lock while writing the sidecar.
     pub(super) fn peek(&self, index: u64) -> Option<Lookup> {
-        self.find(&*self.shard(place(index).0).pages.try_read().ok()?, index)
+        self.find(&*self.shard(place(index).0).pages.try_read()?, index)
     }
 
     fn find(&self, pages: &HashMap<u32, Page>, index: u64) -> Option<Lookup> {
@@ -350,8 +351,8 @@ impl BatPages {
         let (page, within) = place(index);
         let shard = self.shard(page);
         loop {
-            let mut dirty = self.dirty();
-            let mut pages = write(&shard.pages);
+            let mut dirty = self.dirty.lock();
+            let mut pages = shard.pages.write();
             if let Some(slot) = pages.get_mut(&page) {
                 if !self.is_changed(page) {
                     let first = u64::from(page) * PAGE_ENTRIES as u64;
@@ -379,21 +380,21 @@ impl BatPages {
 
     /// The backlog for the next flush: the number of dirty pages, and of freed blocks.
     pub(super) fn backlog(&self) -> (usize, usize) {
-        let dirty = self.dirty();
+        let dirty = self.dirty.lock();
         (dirty.pages.len(), dirty.freed.len())
     }
 
     /// Returns and clears the set of dirty pages. The pages stay pinned in the cache until the caller unpins
     /// them.
     pub(super) fn take_dirty(&self) -> Dirty {
-        std::mem::take(&mut *self.dirty())
+        std::mem::take(&mut *self.dirty.lock())
     }
 
     /// Requeues changes that could not be logged.
     pub(super) fn restore(&self, taken: Dirty) {
         let mut twice = Vec::new();
         {
-            let mut dirty = self.dirty();
+            let mut dirty = self.dirty.lock();
             dirty.freed.extend(taken.freed);
             for page in taken.pages {
                 if !dirty.pages.insert(page) {
@@ -408,14 +409,14 @@ impl BatPages {
 
     /// Copies the current content of a pinned page.
     pub(super) fn image(&self, page: u32) -> Option<Box<[u8; PAGE_LEN]>> {
-        let pages = read(&self.shard(page).pages);
+        let pages = self.shard(page).pages.read();
         let slot = pages.get(&page)?;
         Some(bytes_of(&slot.entries))
     }
 
     /// Releases one pin of a page.
     pub(super) fn unpin(&self, page: u32) {
-        if let Some(slot) = write(&self.shard(page).pages).get_mut(&page) {
+        if let Some(slot) = self.shard(page).pages.write().get_mut(&page) {
             slot.pins = slot.pins.saturating_sub(1);
         }
     }
@@ -423,20 +424,20 @@ impl BatPages {
     /// Number of cached pages.
     #[cfg(test)]
     pub(super) fn resident(&self) -> usize {
-        self.shards.iter().map(|shard| read(&shard.pages).len()).sum()
+        self.shards.iter().map(|shard| shard.pages.read().len()).sum()
     }
 
     fn load(&self, page: u32) -> io::Result<()> {
         let shard = self.shard(page);
-        let mut order = shard.loading.lock().unwrap_or_else(PoisonError::into_inner);
-        if read(&shard.pages).contains_key(&page) {
+        let mut order = shard.loading.lock();
+        if shard.pages.read().contains_key(&page) {
             return Ok(());
         }
         let mut bytes = [0; PAGE_LEN];
         let offset = self.page_offset(page).ok_or(io::ErrorKind::NotFound)?;
         self.file.read_exact_at(&mut bytes, offset)?;
         let entries = Box::new(entries_of(&bytes));
-        let mut pages = write(&shard.pages);
+        let mut pages = shard.pages.write();
         if pages.len() >= MAX_VHDX_BAT_PAGES / SHARDS {
             evict(&mut pages, &mut order);
         }
@@ -451,10 +452,6 @@ impl BatPages {
     fn shard(&self, page: u32) -> &Shard {
         let n = usize::try_from(page).unwrap_or_default() % SHARDS;
         &self.shards[n]
-    }
-
-    fn dirty(&self) -> MutexGuard<'_, Dirty> {
-        self.dirty.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_changed(&self, page: u32) -> bool {
@@ -502,14 +499,6 @@ fn evict(pages: &mut HashMap<u32, Page>, order: &mut VecDeque<u32>) {
         }
         order.push_back(page);
     }
-}
-
-fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
-    lock.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn write<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
-    lock.write().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -571,7 +560,7 @@ mod tests {
         table.restore(taken);
         let taken = table.take_dirty();
         assert_eq!((taken.pages.len(), taken.freed), (1, vec![2, 1]));
-        assert_eq!(read(&table.shard(0).pages)[&0].pins, 1);
+        assert_eq!(table.shard(0).pages.read()[&0].pins, 1);
     }
 
     #[test]

@@ -6,7 +6,6 @@
 //! bit also sees the data. The parent module documents the durability order.
 
 use std::ops::Range;
-use std::sync::PoisonError;
 
 use smallvec::SmallVec;
 
@@ -88,7 +87,7 @@ impl Vhdx {
     /// Allocates a bitmap for the chunk of `block`, if it has none.
     pub(super) fn ensure_bitmap(&self, block: u64) -> Result<(), DiskError> {
         let chunk = self.shape.chunk_of(block);
-        let _one = self.new_bitmap.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = self.new_bitmap.lock();
         if self.locate_bitmap(chunk)?.is_some() {
             return Ok(());
         }

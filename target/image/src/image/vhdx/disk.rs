@@ -6,8 +6,10 @@
 //! by an extent keeps its slot too. A thread never waits for a second stripe while holding one.
 
 use std::io::IoSlice;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
+
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::bat::{Entry, Shape, State};
 use super::bat_pages::{BatPages, Lookup};
@@ -324,21 +326,17 @@ impl Vhdx {
 
     /// Locks `block` shared, so that its slot cannot change. The caller must not hold another block's lock.
     pub(super) fn lock_shared(&self, block: u64) -> RwLockReadGuard<'_, ()> {
-        self.stripe(block).read().unwrap_or_else(PoisonError::into_inner)
+        self.stripe(block).read()
     }
 
     /// Like [`Vhdx::lock_shared`], but returns `None` instead of blocking.
     pub(super) fn try_lock_shared(&self, block: u64) -> Option<RwLockReadGuard<'_, ()>> {
-        match self.stripe(block).try_read() {
-            Ok(guard) => Some(guard),
-            Err(TryLockError::Poisoned(e)) => Some(e.into_inner()),
-            Err(TryLockError::WouldBlock) => None,
-        }
+        self.stripe(block).try_read()
     }
 
     /// Locks `block` exclusively, to change its slot. The caller must not hold another block's lock.
     pub(super) fn lock_exclusive(&self, block: u64) -> RwLockWriteGuard<'_, ()> {
-        self.stripe(block).write().unwrap_or_else(PoisonError::into_inner)
+        self.stripe(block).write()
     }
 
     /// Waits until every block lock held at the time of the call has been released.

@@ -4,7 +4,6 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, PoisonError};
 
 use uuid::Uuid;
 
@@ -94,9 +93,9 @@ pub(super) fn close(disk: &Vhdx) -> Result<(), DiskError> {
     disk.drain();
     // Check whether the log was started. This cannot race with the first write, which holds the writer lock
     // while it starts the log and updates the headers.
-    let closed = if disk.writer().log.is_none() {
+    let closed = if disk.writer.lock().log.is_none() {
         // Nothing was written since the image was opened, but a crash may have left its identity provisional.
-        disk.mark_closed(&mut disk.writer())
+        disk.mark_closed(&mut disk.writer.lock())
     } else {
         disk.gate.flush(|| disk.flush_now())?;
         disk.end_session()
@@ -121,7 +120,7 @@ impl Vhdx {
         if self.started.load(Ordering::Acquire) {
             return Ok(());
         }
-        let mut writer = self.writer();
+        let mut writer = self.writer.lock();
         self.health.writable()?;
         let Some(ring) = writer.ring.filter(|_| !self.started.load(Ordering::Acquire)) else {
             return Ok(());
@@ -227,7 +226,7 @@ impl Vhdx {
         if self.health.is_poisoned() {
             return Err(DiskError::Poisoned);
         }
-        let mut writer = self.writer();
+        let mut writer = self.writer.lock();
         if writer.log.is_none() {
             return Ok(());
         }
@@ -374,7 +373,7 @@ impl Vhdx {
     }
 
     fn end_session(&self) -> Result<(), DiskError> {
-        let mut writer = self.writer();
+        let mut writer = self.writer.lock();
         let file = self.file.as_ref();
         if writer.log.is_some() {
             self.write_in_place(&mut writer)?;
@@ -424,9 +423,5 @@ impl Vhdx {
     fn poison(&self, error: io::Error) -> DiskError {
         self.health.poison();
         DiskError::Write(error)
-    }
-
-    fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -17,7 +17,8 @@
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::MIB;
 use crate::image::BlockFile;
@@ -59,7 +60,7 @@ impl Space {
 
     /// The end of all allocated space, rounded up to a whole MiB.
     pub(super) fn last_length(&self) -> u64 {
-        self.state().next.unwrap_or_else(|| self.len()).next_multiple_of(MIB)
+        self.state.lock().next.unwrap_or_else(|| self.len()).next_multiple_of(MIB)
     }
 
     /// Allocates a slot that reads as zero, growing the file if necessary. `start` finds where fresh space
@@ -72,7 +73,7 @@ impl Space {
         file: &dyn BlockFile,
         start: impl FnOnce() -> io::Result<u64>,
     ) -> io::Result<u64> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(place) = state.clean.pop() {
             // Grow the file if necessary. The slot extends past the end of the file if it held the disk's
             // last block and that block was stored only in part.
@@ -96,7 +97,7 @@ impl Space {
         len: u64,
         start: impl FnOnce() -> io::Result<u64>,
     ) -> io::Result<u64> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         self.extend(&mut state, file, len, start)
     }
 
@@ -129,7 +130,7 @@ impl Space {
         if len <= self.len() {
             return Ok(());
         }
-        let _one = self.state();
+        let _one = self.state.lock();
         self.grow(file, len)
     }
 
@@ -143,19 +144,19 @@ impl Space {
 
     /// Gives slots back to the allocator once no durable BAT entry refers to them. They may hold stale data.
     pub(super) fn release(&self, places: impl IntoIterator<Item = u64>) {
-        self.state().unpunched.extend(places);
+        self.state.lock().unpunched.extend(places);
     }
 
     /// Punches holes for up to `most` freed slots. Returns whether any remain.
     pub(super) fn punch(&self, file: &dyn BlockFile, most: usize) -> bool {
         for _ in 0..most {
-            let Some(place) = self.state().unpunched.pop() else { return false };
+            let Some(place) = self.state.lock().unpunched.pop() else { return false };
             // If punching the hole fails, do not reuse the slot. Leaking its space is harmless.
             if file.discard(self.within(place)).is_ok() {
-                self.state().punched.push(place);
+                self.state.lock().punched.push(place);
             }
         }
-        !self.state().unpunched.is_empty()
+        !self.state.lock().unpunched.is_empty()
     }
 
     /// Zeroes a newly allocated slot, and frees it again if that fails.
@@ -166,13 +167,13 @@ impl Space {
     /// Removes and returns the hole-punched slots. Call this before a sync, and pass the slots to
     /// [`Space::mark_clean`] after the sync.
     pub(super) fn take_punched(&self) -> Vec<u64> {
-        std::mem::take(&mut self.state().punched)
+        std::mem::take(&mut self.state.lock().punched)
     }
 
     /// Makes hole-punched slots reusable, once a sync has made the holes durable. Slots in excess of
     /// [`MAX_VHDX_FREE_PLACES`] are leaked, but occupy no host space.
     pub(super) fn mark_clean(&self, places: Vec<u64>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let room = MAX_VHDX_FREE_PLACES.saturating_sub(state.clean.len());
         state.clean.extend(places.into_iter().take(room));
     }
@@ -183,7 +184,7 @@ impl Space {
     /// # Errors
     /// Fails if the file cannot be truncated.
     pub(super) fn cut(&self, file: &dyn BlockFile) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let mut end = state.next.unwrap_or_else(|| self.len());
         state.clean.sort_unstable();
         while state.clean.last().and_then(|place| place.checked_add(self.block_size)) == Some(end) {
@@ -199,10 +200,6 @@ impl Space {
     fn within(&self, place: u64) -> Range<u64> {
         let len = self.len();
         place.min(len)..place.saturating_add(self.block_size).min(len)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

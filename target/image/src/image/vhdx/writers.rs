@@ -2,7 +2,9 @@
 //! its identity to do so.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use uuid::Uuid;
 
@@ -11,7 +13,7 @@ type Entry = (Uuid, Weak<AtomicBool>);
 
 fn writers() -> MutexGuard<'static, Vec<Entry>> {
     static WRITERS: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
-    WRITERS.lock().unwrap_or_else(PoisonError::into_inner)
+    WRITERS.lock()
 }
 
 /// Sets `started` until the image with the identity `id` gets a child.

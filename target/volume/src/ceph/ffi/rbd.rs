@@ -5,9 +5,10 @@ use std::ops::{Deref, Range};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::api::{
     Api, RBD_FEATURE_EXCLUSIVE_LOCK, RBD_FEATURE_MIGRATING, RBD_FEATURE_OBJECT_MAP, RBD_LOCK_MODE_EXCLUSIVE,
@@ -141,7 +142,7 @@ impl Deref for OpenImage {
 
 impl Drop for Closer {
     fn drop(&mut self) {
-        _ = self.handle_dropped.get_mut().unwrap_or_else(PoisonError::into_inner).recv();
+        _ = self.handle_dropped.get_mut().recv();
         if let Some(watch) = self.update_watch {
             // SAFETY: the image is open. The call waits for callbacks that are running.
             unsafe { (self.io.api.rbd_update_unwatch)(self.raw.0, watch) };
@@ -178,10 +179,7 @@ unsafe extern "C" fn on_extent(offset: u64, len: usize, exists: c_int, extents: 
     // SAFETY: `allocated` passes its list, which outlives the iteration.
     let extents = unsafe { &*extents.cast::<Mutex<Vec<Range<u64>>>>() };
     if exists != 0 {
-        extents
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(offset..offset.saturating_add(len as u64));
+        extents.lock().push(offset..offset.saturating_add(len as u64));
     }
     0
 }
@@ -312,7 +310,7 @@ impl Handle {
                 argument,
             )
         })?;
-        Ok(extents.into_inner().unwrap_or_else(PoisonError::into_inner))
+        Ok(extents.into_inner())
     }
 
     pub(in super::super) fn acquire_lock(&self) -> Result<()> {

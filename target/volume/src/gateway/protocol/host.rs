@@ -2,8 +2,9 @@
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::error::{GatewayError, Result};
 use super::following::Following;
@@ -49,7 +50,7 @@ pub(crate) struct Local {
 
 impl Local {
     pub(crate) fn following(&self) -> MutexGuard<'_, Following> {
-        self.following.lock().unwrap_or_else(PoisonError::into_inner)
+        self.following.lock()
     }
 }
 

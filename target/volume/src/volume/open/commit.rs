@@ -1,9 +1,11 @@
 //! The last step of opening a LUN: creates what is missing, loads the image and stores its state.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use twox_hash::XxHash64;
+
+use parking_lot::Mutex;
 
 use super::inspect::Locks;
 use super::sector_size;

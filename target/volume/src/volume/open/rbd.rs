@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use super::server_config::device_config;

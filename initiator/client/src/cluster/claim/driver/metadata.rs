@@ -1,11 +1,11 @@
 //! Reads and writes a claim's record, in the target's metadata area, in the LUN's last MiB or in both.
 
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use lunkeep_common::claim_format::ClaimSupport;
+use parking_lot::Mutex;
 
 use super::occupied::examine;
 use super::wire::{self, RecordPlace};
@@ -59,19 +59,15 @@ impl Metadata {
         Self { lun, found: Mutex::default() }
     }
 
-    fn found(&self) -> MutexGuard<'_, Found> {
-        self.found.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Where the last successful `read_record` found the claim record.
     pub(super) fn location(&self) -> Location {
-        self.found().location
+        self.found.lock().location
     }
 
     /// The LUN's content identifier at the last successful `read_record`; `None` on targets other than
     /// Lunkeep.
     pub(super) fn content_id(&self) -> Option<u64> {
-        self.found().content_id
+        self.found.lock().content_id
     }
 
     /// Reads the `ClaimSupport` VPD page. Returns `None` on targets other than Lunkeep.
@@ -143,7 +139,8 @@ impl Metadata {
         };
         let newest = leftover.iter().chain(copies.iter().map(|(_, block)| block)).max_by_key(epoch);
         let block = newest.map_or_else(|| vec![0; block_len as usize], |block| block.to_vec());
-        *self.found() = Found { location, content_id: support.map(|support| support.content_id), copies };
+        *self.found.lock() =
+            Found { location, content_id: support.map(|support| support.content_id), copies };
         Ok(Answer::Block(block))
     }
 
@@ -172,7 +169,7 @@ impl Metadata {
         // because the real size can be unknown until the LUN is reserved.
         let mut new = new.to_vec();
         new.resize(self.lun.geometry().block_len as usize, 0);
-        let (new, copies) = (new.as_slice(), self.found().copies.clone());
+        let (new, copies) = (new.as_slice(), self.found.lock().copies.clone());
         for (index, (lba, old)) in copies.into_iter().enumerate() {
             match self.replace(lba, &old, new).await? {
                 Answer::Good => {}
@@ -180,7 +177,7 @@ impl Metadata {
             }
             // Update the cached contents of this block. A unit attention on the next copy makes the caller
             // rewrite all copies, and COMPARE AND WRITE must then expect the new data here.
-            if let Some((_, copy)) = self.found().copies.get_mut(index) {
+            if let Some((_, copy)) = self.found.lock().copies.get_mut(index) {
                 *copy = Bytes::copy_from_slice(new);
             }
         }

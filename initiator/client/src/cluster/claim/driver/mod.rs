@@ -43,10 +43,11 @@ pub mod wire;
 
 use std::num::NonZeroU16;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use lunkeep_common::name::InitiatorPort;
 use lunkeep_common::scsi::persistent::Key;
+use parking_lot::Mutex;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -222,7 +223,7 @@ impl Claimed {
     /// The commands of the latest claim attempt, with their latencies.
     #[must_use]
     pub fn steps(&self) -> Vec<Step> {
-        self.steps.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.steps.lock().clone()
     }
 
     /// Reads the current holder and registrations from the target.

@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::scsi::Asc;
+use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -199,7 +200,7 @@ impl Task {
         if self.machine.phase() == Phase::Claiming {
             let (what, began) = self.began;
             let step = Step { what, took: began.elapsed() };
-            self.steps.lock().unwrap_or_else(PoisonError::into_inner).push(step);
+            self.steps.lock().push(step);
         }
         match answer {
             Some(answer) => self.machine.answer(id, answer),
@@ -300,7 +301,7 @@ impl Task {
                     if attempt.defers {
                         self.machine.defer_to_contenders();
                     }
-                    self.steps.lock().unwrap_or_else(PoisonError::into_inner).clear();
+                    self.steps.lock().clear();
                     // Accept I/O requests during the claim attempt, but keep them queued until the claim is
                     // granted.
                     self.lun.resume_while(self.suspensions.io_gate(None, self.last_seen)).await;

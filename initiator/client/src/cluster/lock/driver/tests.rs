@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::scsi::persistent::Key;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -24,7 +25,7 @@ struct FakeLun {
 
 impl FakeLun {
     fn block(&self, block: u64) -> Vec<u8> {
-        self.blocks.lock().unwrap().get(&block).cloned().unwrap_or_else(|| vec![0; BLOCK_LEN as usize])
+        self.blocks.lock().get(&block).cloned().unwrap_or_else(|| vec![0; BLOCK_LEN as usize])
     }
 }
 
@@ -36,7 +37,7 @@ struct Connection {
 
 impl Connection {
     fn is_fenced(&self) -> bool {
-        !self.lun.keys.lock().unwrap().contains(&self.key)
+        !self.lun.keys.lock().contains(&self.key)
     }
 }
 
@@ -59,7 +60,7 @@ impl LockSpace for Connection {
             if self.is_fenced() {
                 return Answer::ShutOut;
             }
-            let mut blocks = self.lun.blocks.lock().unwrap();
+            let mut blocks = self.lun.blocks.lock();
             let there = blocks.entry(block).or_insert_with(|| vec![0; BLOCK_LEN as usize]);
             if *there != expected {
                 return Answer::Miscompare;
@@ -70,13 +71,13 @@ impl LockSpace for Connection {
     }
 
     fn keys(&self) -> PendingAnswer<'_> {
-        let keys = self.lun.keys.lock().unwrap().clone();
+        let keys = self.lun.keys.lock().clone();
         Box::pin(async { Answer::Keys(keys) })
     }
 
     fn fence(&self, departure: EvictionProof) -> PendingAnswer<'_> {
         Box::pin(async move {
-            self.lun.keys.lock().unwrap().retain(|key| *key != departure.victim());
+            self.lun.keys.lock().retain(|key| *key != departure.victim());
             self.lun.changes.send_replace(());
             Answer::Good
         })
@@ -98,7 +99,7 @@ fn pace() -> Pace {
 }
 
 fn node(lun: &Arc<FakeLun>, key: u64, config: LocksConfig) -> Locks {
-    lun.keys.lock().unwrap().push(Key(key));
+    lun.keys.lock().push(Key(key));
     let connection = Connection { lun: Arc::clone(lun), key: Key(key) };
     Locks::start(Arc::new(connection), LocksConfig { pace: pace(), ..config }).unwrap()
 }
@@ -142,9 +143,9 @@ async fn exclusive_lock_serialises_tasks_on_several_nodes() {
             let (locks, count) = (nodes[number % 3].clone(), Arc::clone(&count));
             tokio::spawn(async move {
                 let lock = get(&locks, "a", Mode::Exclusive).await;
-                let before = *count.lock().unwrap();
+                let before = *count.lock();
                 tokio::task::yield_now().await;
-                *count.lock().unwrap() = before + 1;
+                *count.lock() = before + 1;
                 lock.release().await;
             })
         })
@@ -152,7 +153,7 @@ async fn exclusive_lock_serialises_tasks_on_several_nodes() {
     for task in tasks {
         task.await.unwrap();
     }
-    assert_eq!(*count.lock().unwrap(), 60);
+    assert_eq!(*count.lock(), 60);
     for locks in &nodes {
         locks.leave().await;
     }
@@ -183,13 +184,13 @@ async fn recovery_callback_runs_before_fenced_nodes_lock_is_granted() {
     let seen = Arc::clone(&found);
     let recover =
         move |victim: Key, locks: Vec<Entry>| -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> {
-            seen.lock().unwrap().push((victim, locks.len()));
+            seen.lock().push((victim, locks.len()));
             Box::pin(async { Ok(()) })
         };
     let two = node(&lun, 2, LocksConfig { recover: Some(Arc::new(recover)), ..LocksConfig::default() });
     two.departed(EvictionProof::new(Key(1), Evidence::Operator { reason: "test".into() }));
     let other = get(&two, "a", Mode::Exclusive).await;
-    assert_eq!(*found.lock().unwrap(), [(Key(1), 1)]);
+    assert_eq!(*found.lock(), [(Key(1), 1)]);
     timeout(Duration::from_secs(20), lock.ended()).await.unwrap();
     assert!(matches!(attempt(&one, "b", Mode::Shared).await, Err(AcquireError::Ended)));
     drop(other);
@@ -214,5 +215,5 @@ async fn failure_detector_lets_waiter_fence_an_unresponsive_lock_holder() {
     let judge = |owner| Some(EvictionProof::new(owner, Evidence::Operator { reason: "test".into() }));
     let two = node(&lun, 2, LocksConfig { judge: Some(Box::new(judge)), ..LocksConfig::default() });
     get(&two, "a", Mode::Exclusive).await.release().await;
-    assert_eq!(*lun.keys.lock().unwrap(), [Key(1), Key(2)]);
+    assert_eq!(*lun.keys.lock(), [Key(1), Key(2)]);
 }

@@ -1,8 +1,9 @@
 //! Tests of the encrypted channel.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 use super::*;
@@ -34,7 +35,7 @@ async fn tapped(flips: [Option<usize>; 2]) -> (TcpStream, TcpStream, Arc<Mutex<V
                     buffer[at - offset] ^= 0xff;
                 }
                 offset += len;
-                wire.lock().unwrap().extend(&buffer[..len]);
+                wire.lock().extend(&buffer[..len]);
                 if to.write_all(&buffer[..len]).await.is_err() {
                     break;
                 }
@@ -54,7 +55,7 @@ async fn exchange(stream: impl Future<Output = io::Result<DuplexStream>>, data: 
 }
 
 fn contains_text(wire: &Mutex<Vec<u8>>) -> bool {
-    wire.lock().unwrap().windows(TEXT.len()).any(|window| window == TEXT)
+    wire.lock().windows(TEXT.len()).any(|window| window == TEXT)
 }
 
 #[tokio::test]

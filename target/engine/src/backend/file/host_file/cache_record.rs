@@ -30,10 +30,11 @@
 use std::fs::{File, Metadata};
 use std::num::NonZeroU128;
 use std::os::unix::fs::MetadataExt;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr};
 use rustix::io::Errno;
 use rustix::time::{ClockId, clock_gettime};
@@ -133,10 +134,6 @@ pub(super) struct CacheState {
     writing: Mutex<()>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis().try_into().unwrap_or(0))
 }
@@ -173,7 +170,7 @@ impl HostFile {
     #[doc(hidden)]
     pub fn track_cache(&self, is_recoverable: impl FnOnce() -> Option<bool>) {
         if !self.cache.is_tracked.swap(true, Ordering::Relaxed) {
-            *lock(&self.cache.id) = new_id();
+            *self.cache.id.lock() = new_id();
             let is_recoverable = is_recoverable();
             // Without a sidecar, writes that allocate were flushed before they were acknowledged.
             let has_lost_metadata = is_recoverable == Some(false) && self.may_have_had_sidecar();
@@ -242,7 +239,7 @@ impl HostFile {
                 && written_back == Some(Ok(()))
         });
         if let Some(record) = closed.or(killed) {
-            *lock(&self.cache.id) = Some(record.id);
+            *self.cache.id.lock() = Some(record.id);
         }
         self.cache.identity.get_or_init(|| identity);
         if killed.is_some() {
@@ -252,7 +249,7 @@ impl HostFile {
     }
 
     pub(crate) fn cache_id(&self) -> Option<NonZeroU128> {
-        *lock(&self.cache.id)
+        *self.cache.id.lock()
     }
 
     /// Whether another process has changed the file, or its attributes, since a target last served it. Always
@@ -266,7 +263,7 @@ impl HostFile {
     /// LUN that predates the change.
     #[doc(hidden)]
     pub fn acknowledge_changes(&self) {
-        let _writing = lock(&self.cache.writing);
+        let _writing = self.cache.writing.lock();
         self.cache.changed_elsewhere.store(false, Ordering::Relaxed);
         if self.cache.identity.get().is_some() && !self.is_record_closed() {
             self.write_cache_record(false, VALIDITY_MS);
@@ -287,7 +284,7 @@ impl HostFile {
     /// Renews the cache record if it is due. Call this before changing the file.
     pub(crate) fn renew_cache_record(&self) {
         if self.is_cache_record_due() {
-            let _writing = lock(&self.cache.writing);
+            let _writing = self.cache.writing.lock();
             // Try twice: writing the record can block on the file system's journal until the next renewal is
             // already due.
             for _ in (0..2).take_while(|_| self.is_cache_record_due()) {
@@ -308,7 +305,7 @@ impl HostFile {
     /// the record to expire, so that any later change of the file can be detected by comparing its ctime with
     /// the expiry time.
     pub(crate) fn close_cache_record(&self) {
-        let _writing = lock(&self.cache.writing);
+        let _writing = self.cache.writing.lock();
         if self.cache.renewed.load(Ordering::Acquire) == 0 {
             return;
         }
@@ -325,8 +322,8 @@ impl HostFile {
     /// Replaces the cache identifier, if the file has one. With `None`, the file has no identifier until it
     /// is reopened.
     fn replace_cache_id(&self, id: Option<NonZeroU128>) {
-        let _writing = lock(&self.cache.writing);
-        let mut current = lock(&self.cache.id);
+        let _writing = self.cache.writing.lock();
+        let mut current = self.cache.id.lock();
         if current.is_some() {
             *current = id;
             drop(current);

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
 
 const ATTRIBUTE: &str = "user.lunkeep.checksum";
@@ -17,7 +18,7 @@ const TIME_RESOLUTION: Duration = Duration::from_secs(2);
 
 fn memory() -> MutexGuard<'static, BTreeMap<u64, u64>> {
     static MEMORY: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
-    MEMORY.lock().unwrap_or_else(PoisonError::into_inner)
+    MEMORY.lock()
 }
 
 pub(super) fn get(file: &File, key: u64) -> Option<u64> {

@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::{
     Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_getfl, fcntl_setfl, major, minor, statx,
 };
@@ -58,7 +58,7 @@ impl Direct {
         }
         // Only metadata writes get here: payload is written in logical blocks, whose alignment `enable` has
         // checked.
-        let _alone = self.partial_write.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.partial_write.lock();
         let start = offset - head as u64;
         let mut whole = Buffer::aligned((head + data.len()).next_multiple_of(alignment), alignment);
         let stored = read_up_to(file, alignment, &mut whole, start)?;

@@ -8,8 +8,8 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::{SeekFrom, seek};
 
 use crate::backend::buffer::Buffer;
@@ -55,19 +55,15 @@ impl HeaderGuard {
 
     /// Compares the sector.
     pub(super) fn check(&self, file: &File) -> io::Result<()> {
-        self.compare(file, &mut self.lock())
+        self.compare(file, &mut self.expected.lock())
     }
 
     /// Compares the sector, unless another thread is doing so. Does not wait for a write that hangs.
     pub fn try_check(&self, file: &File) -> io::Result<()> {
         match self.expected.try_lock() {
-            Ok(mut expected) => self.compare(file, &mut expected),
-            Err(_) => self.status(),
+            Some(mut expected) => self.compare(file, &mut expected),
+            None => self.status(),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Sector>> {
-        self.expected.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     const fn sector_end(&self) -> u64 {
@@ -142,7 +138,7 @@ impl HeaderGuard {
         if offset >= self.sector_end() || end <= self.offset {
             return self.status().and_then(|()| write());
         }
-        let mut expected = self.lock();
+        let mut expected = self.expected.lock();
         self.compare(file, &mut expected)?;
         let written = write();
         let is_known = written.is_ok() && offset == self.offset;
@@ -227,7 +223,7 @@ mod tests {
         let guard = HeaderGuard::new(&file, 8192, 0);
         file.write_all_at(&[1], 0).unwrap();
         std::thread::scope(|scope| {
-            let comparing = guard.lock();
+            let comparing = guard.expected.lock();
             let resize = scope.spawn(|| guard.set_len(&file, 4096));
             std::thread::sleep(std::time::Duration::from_millis(100));
             drop(comparing);

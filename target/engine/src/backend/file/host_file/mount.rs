@@ -5,9 +5,9 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, StatxFlags, fstatfs, major, minor, statx, syncfs};
 
 use crate::tasks;
@@ -75,7 +75,7 @@ impl Mount {
         if self == Self::Memory {
             return Ok(());
         }
-        let mut syncs = SYNCS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut syncs = SYNCS.lock();
         let last = syncs.entry(self).or_insert(Ok(SystemTime::UNIX_EPOCH));
         if last.is_ok_and(|started| started <= written) {
             let started = SystemTime::now();

@@ -5,9 +5,10 @@ use std::io::{self, IoSlice, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use super::*;
 use crate::backend::SwappableDisk;
@@ -81,7 +82,7 @@ struct Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         let open = |path: &PathBuf| HostFile::open(path, Access::ReadWrite).is_ok();
-        self.opened.lock().unwrap().extend(self.images.drain(..).filter(open));
+        self.opened.lock().extend(self.images.drain(..).filter(open));
     }
 }
 
@@ -109,7 +110,7 @@ impl Disk for Watched {
     fn flush(&self) -> Result<(), DiskError> {
         // Detect whether the LUN's I/O is paused: a non-blocking read returns `false` during a pause.
         let go_on = self.medium.read_cached_at(&mut [], 0)?;
-        self.flushes.lock().unwrap_or_else(PoisonError::into_inner).push(go_on);
+        self.flushes.lock().push(go_on);
         self.disk.flush()
     }
 
@@ -157,7 +158,7 @@ fn disk_is_flushed_before_io_is_paused_for_an_image_change() {
     for change in changes {
         let flushes = watch(&lun, Writer::default());
         change(&lun, &parents, folder.path()).unwrap();
-        assert_eq!(*flushes.lock().unwrap(), [true, false]);
+        assert_eq!(*flushes.lock(), [true, false]);
     }
 }
 
@@ -176,7 +177,7 @@ fn parents_stay_locked_during_grow_reset_and_snapshot() {
         let writer = Writer { images: names[..2].to_vec(), opened: opened.clone() };
         watch(&lun, writer);
         change().unwrap();
-        let opened = opened.lock().unwrap();
+        let opened = opened.lock();
         assert!(opened.is_empty(), "{opened:?}");
     }
 }

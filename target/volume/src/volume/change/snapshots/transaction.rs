@@ -10,10 +10,12 @@
 
 use std::ops::Deref;
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use pathdiff::diff_paths;
+
+use parking_lot::{Condvar, Mutex};
 
 use super::Volume;
 use crate::settings::paths::folder_of;
@@ -116,7 +118,7 @@ impl Transaction {
     /// Completes or undoes each volume's pending action, unless the transaction is in doubt. Returns the
     /// transaction's outcome, if decided, and an error for each volume where this cleanup failed.
     pub fn end(&self, volumes: &[&Volume]) -> (Option<Outcome>, Vec<StoreError>) {
-        let outcome = self.state().outcome.clone();
+        let outcome = self.state.lock().outcome.clone();
         if matches!(outcome, Some(Outcome::InDoubt(_))) {
             return (outcome, Vec::new());
         }
@@ -126,10 +128,6 @@ impl Transaction {
             drop(self.forget());
         }
         (outcome, unsettled)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn record_commit(&self) -> Outcome {
@@ -184,7 +182,7 @@ impl Voter {
     /// Returns the reason if the transaction's outcome is in doubt. Neither the LUN's old nor its new image
     /// may then be written.
     pub(crate) fn doubt(&self) -> Option<VolumeError> {
-        match &self.transaction.state().outcome {
+        match &self.transaction.state.lock().outcome {
             Some(Outcome::InDoubt(reason)) => Some(VolumeError::InDoubt(reason.clone())),
             _ => None,
         }
@@ -192,7 +190,7 @@ impl Voter {
 
     fn arrive(&self, commits: bool) -> Result<(), VolumeError> {
         let transaction = &*self.transaction;
-        let mut state = transaction.state();
+        let mut state = transaction.state.lock();
         state.arrivals += 1;
         let all = state.arrivals.next_multiple_of(transaction.members);
         if commits && state.arrivals == all {
@@ -201,8 +199,7 @@ impl Voter {
         }
         transaction.changed.notify_all();
         let waits = |state: &mut State| state.outcome.is_none() && state.arrivals < all;
-        let waited = transaction.changed.wait_timeout_while(state, TIMEOUT, waits);
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        transaction.changed.wait_while_for(&mut state, waits, TIMEOUT);
         if waits(&mut state) {
             state.outcome = Some(Outcome::Aborted);
             transaction.changed.notify_all();
@@ -218,7 +215,7 @@ impl Voter {
 
 impl Drop for Voter {
     fn drop(&mut self) {
-        self.transaction.state().outcome.get_or_insert(Outcome::Aborted);
+        self.transaction.state.lock().outcome.get_or_insert(Outcome::Aborted);
         self.transaction.changed.notify_all();
     }
 }
