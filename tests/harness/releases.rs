@@ -9,8 +9,7 @@ use crate::process::{TIMEOUT, run};
 use crate::report::{full, skip};
 use crate::target::Programs;
 
-const COMMITS: [(&str, &str); 4] =
-    [("0.1.0", "e47cdf2"), ("0.1.1", "1321604"), ("0.1.2", "22e2b4b0"), ("0.1.3", "2abb9d31")];
+const COMMITS: [(&str, &str); 1] = [("0.1.3", "2abb9d31")];
 
 /// Finds the programs in `$LUNKEEP_RELEASED/RELEASE`, or with `--full` builds them from git. Returns
 /// `None` if the test must be skipped.

@@ -135,13 +135,16 @@ fn secret_value(line: &str) -> Option<usize> {
         let between = after.strip_suffix(value)?;
         let is_key = between.contains(['=', ':'])
             || between.ends_with([' ', '\t']) && !value.starts_with(['}', ']', ',']);
-        (is_key && !value.is_empty()).then_some(line.len() - value.len())
+        // CHAP accounts are tables. Anything else in their place may be a secret.
+        let item = value.trim_start_matches(['[', ' ']);
+        let is_harmless = key == "chap" && (!word.is_empty() || item.is_empty() || item.starts_with('{'));
+        (is_key && !value.is_empty() && !is_harmless).then_some(line.len() - value.len())
     });
     values.min()
 }
 
 /// Error messages hide the value of any TOML key whose name contains one of these strings.
-const HIDDEN_KEYS: [&str; 3] = ["secret", "passw", "token"];
+const HIDDEN_KEYS: [&str; 4] = ["secret", "passw", "token", "chap"];
 
 #[cfg(test)]
 mod tests {
@@ -184,6 +187,7 @@ mod tests {
             ("secret_key = 'hunter2'", "secret_key = ..."),
             ("passwd = 'hunter2'", "passwd = ..."),
             (r#""secret" 'hunter2'"#, r#""secret" ..."#),
+            ("chap = [{ user = 'a' }, 5]", "chap = [{ user = 'a' }, 5]"),
             ("token_file = 'web.token', 5", "token_file = 'web.token', 5"),
             (r#"{ secret_file = "a.secret" }, 5"#, r#"{ secret_file = "a.secret" }, 5"#),
         ] {

@@ -19,8 +19,7 @@ pub struct Hints {
     pub elsewhere: &'static [(&'static str, &'static str)],
 }
 
-const NO_SECRET_HERE: &str = "secrets are not allowed in this file: use a separate file (`secret_file`) or an \
-    environment variable (`secret_env`)";
+const NO_SECRET_HERE: &str = "secrets are not allowed in this file: use a separate file (`secret_file`)";
 
 /// The advice for a `secret` or `password` key, in every kind of configuration file.
 const ELSEWHERE: [(&str, &str); 2] = [("secret", NO_SECRET_HERE), ("password", NO_SECRET_HERE)];
@@ -29,6 +28,10 @@ impl ConfigError {
     /// Explains an `error` from parsing or deserializing `text`.
     #[must_use]
     pub fn from_toml(file: &str, text: &str, error: &toml::de::Error, hints: &Hints) -> Self {
+        // After a missing quote, the parser reports the next line's structure before the string itself.
+        let (_, syntax_errors) = DeTable::parse_recoverable(text);
+        let first = syntax_errors.iter().min_by_key(|error| error.span().map_or(usize::MAX, |at| at.start));
+        let error = first.unwrap_or(error);
         let message = error.message().trim_end();
         let problem = match error.span().filter(|at| text.get(at.clone()).is_some()) {
             Some(at) => explain(text, at, message, hints),
@@ -194,6 +197,7 @@ mod tests {
             ("size = 10G", "f:2:", "in quotes"),
             ("size = \"C:\\data\"", "f:2:12: key `size`: ", "backslash"),
             ("size = \u{201c}1\u{201d}", "f:2:8: key `size`: ", "typographic"),
+            ("child = [{ name = \"a }]\n[[child]]", "f:2:", "`\"`"),
             ("name = 'b'", "f:2:1: duplicate key", "name = 'b'"),
             ("[child]", "f:2:1: [child] is an array of tables", "write [[child]]"),
             ("[child.web]", "f:2:2: [child] is an array of tables", "write [[child]]"),
@@ -212,6 +216,8 @@ mod tests {
         for text in [
             "secret = 'hunter2'",
             "secret = hunter2",
+            "chap = 'a:hunter2'",
+            "mutual_chap = ['a', 'hunter2']",
             "secret = \"\"\"\nhunter2\\q\n\"\"\"",
             "secret = \"\"\"a\\\"\"\"\nb\nhunter2=\\q\"\"\"",
             "passwords = [\n\"hunter2\\q\"]",

@@ -37,7 +37,9 @@ where
         (self.0)(&text).map_err(|reason| {
             let shown = shown(&text);
             let argument = argument.map(ToString::to_string).unwrap_or_default();
-            let message = format!("invalid value '{shown}' for '{argument}': {reason}\n");
+            // Standard error hides everything from a secret to the last `@` of its line, and the reason may have one.
+            let separator = if shown.ends_with("...") { '\n' } else { ' ' };
+            let message = format!("invalid value '{shown}' for '{argument}':{separator}{reason}\n");
             Error::raw(ErrorKind::ValueValidation, message).with_cmd(command)
         })
     }

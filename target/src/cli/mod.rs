@@ -1,7 +1,7 @@
 //! The command line of `lunkeep-target`.
 //!
-//! Each command is a module with its arguments (a clap `Args`) and a `run` that returns an [`Exit`]. Printing
-//! is in [`output`]; the lower layers do the work.
+//! Each command is a module with its arguments (a clap `Args`) and a `run` that returns an `Exit`. Printing
+//! is in `output`; the lower layers do the work.
 
 mod access_flags;
 mod backup;
@@ -52,7 +52,7 @@ fn command() -> clap::Command {
     Cli::command().mut_subcommand("serve", serve::help::arrange).subcommands(tgt::commands())
 }
 
-/// Runs `lunkeep-target` with the process's arguments. A wrong command line ends with [`Exit::Usage`].
+/// Runs `lunkeep-target` with the process's arguments. A wrong command line ends with exit code 2.
 #[must_use]
 pub fn main() -> ExitCode {
     let status = run();

@@ -17,6 +17,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use lunkeep_common::config::encoding;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -274,7 +275,9 @@ async fn read_body(route: &Route, head: &Parts, body: Incoming) -> Result<Value,
     if body.is_empty() {
         return Ok(json!({}));
     }
-    match serde_json::from_slice(&body) {
+    let text = encoding::decode(&body)
+        .map_err(|_| ApiError::malformed("the body is not JSON: it is not UTF-8 text"))?;
+    match serde_json::from_str(&text) {
         Ok(object @ Value::Object(_)) => Ok(object),
         Ok(_) => Err(ApiError::malformed("the body is not a JSON object")),
         Err(error) => Err(ApiError::malformed(format!("the body is not JSON: {error}"))),

@@ -47,18 +47,22 @@ fn invalid(part: &str, error: &serde_path_to_error::Error<impl Display>) -> ApiE
     if let (Some(start), Some(end)) = (reason.find('"'), reason.rfind('"')) {
         reason.replace_range(start..=end, "(hidden)");
     }
-    let Some(field) = error.path().iter().next_back().map(ToString::to_string) else {
-        return ApiError::malformed(format!("the {part}: {reason}"));
-    };
-    let mut names = nearest::quoted_names(&reason);
-    let is_unknown = names.next() == Some(&field);
-    let reason = match nearest::of(&field, names).filter(|_| is_unknown) {
-        Some(near) => format!("unknown field; did you mean `{near}`?"),
+    let mut path = error.path().to_string();
+    let names: Vec<_> = nearest::quoted_names(&reason).collect();
+    if let Some((&field, known)) = names.split_first().filter(|_| reason.starts_with("unknown field")) {
+        // A visitor that reads its keys as strings leaves the unknown one out of the path.
+        if !path.ends_with(field) {
+            path = format!("{path}.{field}").trim_start_matches('.').into();
+        }
+        if let Some(near) = nearest::of(field, known.iter().copied()) {
+            reason = format!("unknown field; did you mean `{near}`?");
+        }
+    } else if path.ends_with("secret") {
         // serde would quote a secret that is given as a number.
-        None if field == "secret" && !is_unknown => "expected a string".into(),
-        None => reason,
-    };
-    ApiError::malformed(format!("the {part}: `{}`: {reason}", error.path()))
+        reason = "expected a string".into();
+    }
+    let place = if path == "." { String::new() } else { format!("`{path}`: ") };
+    ApiError::malformed(format!("the {part}: {place}{reason}"))
 }
 
 #[cfg(test)]

@@ -294,6 +294,9 @@ impl Manager {
                 "initiators without an entry may log in, since `others` is {:?}",
                 new.others.name()
             ));
+        } else if request.others.is_none() && new.others == Others::Deny && old.others != Others::Deny {
+            notes
+                .push("initiators without an entry are now denied; `access others allow` admits them".into());
         }
         new.authentication = changed_accounts(&old.authentication, request, allow_short)?;
         if target.is_some() && old.has_rule() && !new.has_rule() {

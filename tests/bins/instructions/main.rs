@@ -174,7 +174,7 @@ impl Target {
                     status: done.status,
                     sense: done.sense,
                     sense_format: done.sense_format,
-                    data_in: done.data_in.into(),
+                    data_in: done.data_in,
                 };
                 self.session.complete(TaskHandle(task.0), result);
             }

@@ -100,12 +100,11 @@ fn fenced_node_does_not_reregister() {
     let refused = qemu_io_outcome(&attached.uri(), &["write -P 1 0 1M"]);
     assert!(refused.stdout.contains("Operation not permitted"), "{refused}");
     assert_eq!(nodes.registered("abc1"), 0);
-    // The final flush is rejected too.
     attached.daemon().signal(Signal::INT);
     let status = attached.daemon().wait(TIMEOUT);
     assert_eq!(status.and_then(|status| status.code()), Some(7), "{}", attached.daemon());
     let log = attached.daemon().log();
-    assert!(log.contains("LUN 0: flush"), "{log}");
+    assert!(log.contains("because a write failed"), "{log}");
     nodes.target.stop();
 }
 

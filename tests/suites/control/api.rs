@@ -275,6 +275,7 @@ fn invalid_requests_change_nothing() {
         ("POST", "/v1/luns/grow", r#"{"lun": "0", "size": -1}"#, 400, "`size`: invalid value: integer `-1`"),
         ("POST", "/v1/luns/grow", r#"{"lun": "0"}"#, 400, "missing field `size`"),
         ("POST", "/v1/luns/grow", r#"{"lun": "0""#, 400, "not JSON"),
+        ("POST", "/v1/luns/grow", "\u{feff}{\"lun\": \"0\"}", 400, "missing field `size`"),
         ("POST", "/v1/luns/grow", "[]", 400, "not a JSON object"),
         ("POST", "/v1/luns/grow?lun=0", "{}", 400, "no query string"),
         ("POST", "/v1/luns/grow", r#"{"lun": "9", "size": 9}"#, 404, "no LUN 9"),

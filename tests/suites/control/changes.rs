@@ -358,7 +358,7 @@ fn reinserting_medium_applies_new_options() {
     while sense(&mut peer, 0).is_some() {}
     assert_eq!(write(&mut peer, 0, 0, 0x13).sense_code(), Some((7, 0x27, 0)), "WRITE PROTECTED");
     PROGRAMS.ctl(&target, &["lun", "eject", "0"]);
-    let reason = PROGRAMS.ctl_refused(&target, &[&insert[..], &["--block-size", "4096"]].concat());
+    let reason = PROGRAMS.ctl_refused(&target, &[&insert[..], &["--sector-size", "4096"]].concat());
     assert!(reason.contains("has blocks of 512 bytes"), "{reason}");
     PROGRAMS.ctl(&target, &["lun", "insert", "0"]);
     while sense(&mut peer, 0).is_some() {}

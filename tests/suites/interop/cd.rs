@@ -131,7 +131,7 @@ fn drive_keeps_its_type_through_changes() {
     served.ctl("lun eject 1");
     served.folder.write("tiny.iso", [0; 512]);
     for (medium, reason) in
-        [("tiny.iso", "smaller than one"), ("c.iso --block-size 4096", "larger than those")]
+        [("tiny.iso", "smaller than one"), ("c.iso --sector-size 4096", "larger than those")]
     {
         let refusal = served.refused(&format!("lun insert 1 {}", name(medium)));
         assert!(refusal.contains(reason), "{refusal}");

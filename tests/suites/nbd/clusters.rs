@@ -115,8 +115,11 @@ fn compressed_qcow2_is_not_writable_but_its_copy_or_overlay_is() {
     folder.write("sample.raw", sample());
     qemu(&folder, "qemu-img convert -c -f raw -O qcow2 sample.raw cloud.img").expect_success();
     let error = refusal(&["--disk", &folder.name("cloud.img,format=qcow2")]);
-    let advised =
-        Vec::from_iter(error.split('`').filter_map(|it| it.strip_prefix("lunkeep-target serve --disk ")));
+    let advised = Vec::from_iter(
+        error
+            .split('`')
+            .filter_map(|it| it.strip_prefix("lunkeep-target serve --disk '")?.strip_suffix('\'')),
+    );
     assert!(error.contains("compressed clusters") && advised.len() == 2, "{error}");
     for disk in advised {
         let mut probe = Probe::serve(PROGRAMS, &[disk.to_owned()]);

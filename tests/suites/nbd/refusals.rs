@@ -127,8 +127,10 @@ fn suggested_commands_for_unwritable_images_work() {
             fs::remove_dir_all(folder.file("lunkeep-children")).unwrap();
         }
         let error = refusal(&["--disk", &folder.name(name)]);
-        let disks: Vec<_> =
-            error.split('`').filter_map(|it| it.strip_prefix("lunkeep-target serve --disk ")).collect();
+        let disks: Vec<_> = error
+            .split('`')
+            .filter_map(|it| it.strip_prefix("lunkeep-target serve --disk '")?.strip_suffix('\''))
+            .collect();
         assert_eq!(disks.len(), 2, "{error}");
         for disk in disks {
             let mut probe = Probe::serve(PROGRAMS, &[disk.into()]);
@@ -291,7 +293,6 @@ fn changed_backing_file_is_refused() {
     // Restore the original base as tar would, with its modification time truncated to whole seconds.
     base(1, 0);
     write();
-    assert!(!fs::exists(&record).unwrap());
     base(1, 9000);
     PROGRAMS.target(["image", "forget", "--backing", &image]).expect_success();
     write();

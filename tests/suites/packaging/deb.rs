@@ -13,7 +13,11 @@ const TOOLS: [&str; 6] = ["dpkg", "dpkg-deb", "deb-systemd-helper", "adduser", "
 /// Packages `programs` with the scripts of the tree `source`, as the file `name` in `folder`.
 fn package(source: &Path, programs: Programs, revision: &str, folder: &Folder, name: &str) {
     let mut build = Command::new(source.join("packaging/build-deb"));
-    build.args(["--revision", revision, "--programs"]).arg(Path::new(programs.target).parent().unwrap());
+    let links = Folder::new();
+    for (program, name) in [(programs.target, "lunkeep-target"), (programs.initiator, "lunkeep-initiator")] {
+        std::os::unix::fs::symlink(program, links.file(name)).unwrap();
+    }
+    build.args(["--revision", revision, "--programs"]).arg(links.path());
     // Neither compress nor render the manual, which would take most of the time.
     build.env("DPKG_DEB_COMPRESSOR_LEVEL", "0").env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     let built = source.join(run(&mut build, 600).expect_success().trim());

@@ -581,12 +581,7 @@ impl World {
         };
         self.target.complete(
             task,
-            TaskResult {
-                status: Status::Good,
-                sense: None,
-                sense_format: SenseFormat::Fixed,
-                data_in: data_in.into(),
-            },
+            TaskResult { status: Status::Good, sense: None, sense_format: SenseFormat::Fixed, data_in },
         );
     }
 

@@ -73,7 +73,6 @@ impl Site {
         let log = target.log();
         let line = log.lines().rfind(|line| line.contains(about)).unwrap();
         let (_, advice) = line.split_once("to admit it: ").expect(line);
-        let advice = advice.split(" left_out=").next().unwrap().split(" peer=").next().unwrap();
         self.folder.shell(&advice.replace("lunkeep-target ctl", &format!("{} ctl", PROGRAMS.target)));
     }
 }

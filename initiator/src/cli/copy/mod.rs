@@ -263,8 +263,9 @@ fn check(ends: &Ends, part: Part) -> Result<(), Failure> {
     let block = u64::from(source.block_len.max(destination.block_len));
     if [part.from, part.to, part.len].iter().any(|bytes| !bytes.is_multiple_of(block)) {
         return Err(Failure::usage(format!(
-            "--offset, --length and --to-offset must be multiples of {block}, the larger of the two block sizes; pad a \
-             file to that size"
+            "cannot copy {} bytes from offset {} to offset {}, because each must be a multiple of the block size, {block}\n\
+             pad the file to that size, or correct --offset, --length and --to-offset",
+            part.len, part.from, part.to
         )));
     }
     if part.to.checked_add(part.len).is_none_or(|end| end > destination.size) {

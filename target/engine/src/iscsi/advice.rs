@@ -32,7 +32,7 @@ pub(super) fn to_admit(
     if rules.admit(initiator, peer).is_none() {
         // The peer chose the name, so it must be neither shell syntax nor an option.
         let name = shell(initiator.as_str());
-        let name = if name.trim_start_matches('\'').starts_with('-') { format!("-- {name}") } else { name };
+        let name = if initiator.as_str().starts_with('-') { format!("-- {name}") } else { name };
         // A name that is tied to other addresses stays tied to addresses.
         let is_listed = rules.entries.keys().any(|selector| selector.name.as_ref() == Some(initiator));
         let from = if is_listed { format!(" --from {peer}") } else { String::new() };

@@ -86,7 +86,8 @@ fn report(shared: &Shared, peer: SocketAddr, outcome: Result<(), ConnectionError
         Err(error) => {
             shared.counters.connections_failed.fetch_add(1, Ordering::Relaxed);
             if let Some(left_out) = shared.failures.admit(Instant::now()) {
-                tracing::warn!(%peer, %error, left_out, "connection ended");
+                // The error comes last, because it may end with a command to paste.
+                tracing::warn!(%peer, left_out, %error, "connection ended");
             }
         }
     }

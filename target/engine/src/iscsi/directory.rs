@@ -48,7 +48,8 @@ impl Directory for ConnectionDirectory {
         {
             let (initiator, peer) = (&self.initiator, self.peer);
             let advice = advice::to_admit(&self.shared, Some(&target.name), initiator, peer);
-            tracing::warn!(%peer, left_out, "discovery found no target that admits {initiator}{advice}");
+            let error = format!("discovery found no target that admits {initiator}{advice}");
+            tracing::warn!(%peer, left_out, %error, "no targets listed");
         }
         visible
             .iter()

@@ -361,7 +361,7 @@ impl SessionHandle {
             let Completion { status, sense, sense_format, data_in } = self.follower.filter(completion);
             tracing::trace!(task = task.0, ?status, "command answered");
             self.counters.answered(status, data_in.len());
-            let result = TaskResult { status, sense, sense_format, data_in: data_in.into() };
+            let result = TaskResult { status, sense, sense_format, data_in };
             machine.get_or_insert_with(|| self.lock()).complete(TaskHandle(task.0), result);
         }
         drop(machine);

@@ -48,7 +48,7 @@ pub(super) fn exports<'a>(
                 let first = (name.clone(), number);
                 found.push(Export {
                     unit: lun.unit.clone(),
-                    properties: lun.properties.clone(),
+                    properties: lun.properties.clone().unwrap_or_else(|| Properties::of(&lun.unit.device)),
                     first,
                     places: BTreeMap::new(),
                 });

@@ -77,16 +77,16 @@ pub struct LunConfig {
     /// The logical unit. Targets that hold the same `Arc` export the same unit, and share its task set,
     /// reservations and unit attentions.
     pub unit: Arc<UnitConfig>,
-    /// The logical unit's properties. Ignored if another target already exports the unit.
+    /// The properties, if they have changed since `unit` was made. Ignored if another target already exports it.
     #[doc(hidden)]
-    pub properties: Properties,
+    pub properties: Option<Properties>,
 }
 
 impl LunConfig {
     /// Exports `unit` as LUN `number`.
     #[must_use]
     pub fn new(number: u16, unit: Arc<UnitConfig>) -> Self {
-        Self { number, properties: Properties::of(&unit.device), unit }
+        Self { number, unit, properties: None }
     }
 }
 

@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn sent_data_is_retained_until_acknowledged() {
-        let mut transfer = DataInTransfer::new(Bytes::from_iter(0..100).into(), 100);
+        let mut transfer = DataInTransfer::new(Bytes::from_iter(0..100), 100);
         transfer.keep_history();
         let sent: Vec<_> = std::iter::from_fn(|| transfer.next_piece(30, 40, || TAG)).collect();
         assert_eq!(sent.len(), 5);
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn unacknowledged_data_can_be_resent_with_new_segment_length() {
-        let mut transfer = DataInTransfer::new(Bytes::from_iter(0..100).into(), 100);
+        let mut transfer = DataInTransfer::new(Bytes::from_iter(0..100), 100);
         transfer.keep_history();
         while transfer.next_piece(30, 40, || TAG).is_some() {}
         assert!(transfer.acknowledge(DataSn(3)));
@@ -213,7 +213,7 @@ mod tests {
     }
 
     fn pieces(len: usize, segment_max: u32, burst_max: u32) -> Vec<(u32, usize, bool)> {
-        let mut transfer = DataInTransfer::new(Bytes::from(vec![1; len]).into(), u32::MAX);
+        let mut transfer = DataInTransfer::new(Bytes::from(vec![1; len]), u32::MAX);
         std::iter::from_fn(|| transfer.next_piece(segment_max, burst_max, || TAG))
             .map(|piece| (piece.buffer_offset, piece.data.len(), piece.is_final))
             .collect()
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn data_is_truncated_to_expected_length() {
-        let mut transfer = DataInTransfer::new(Bytes::from_static(b"abcdefg").into(), 5);
+        let mut transfer = DataInTransfer::new(Bytes::from_static(b"abcdefg"), 5);
         let piece = transfer.next_piece(512, 512, || TAG).unwrap();
         assert_eq!(piece.data, &b"abcde"[..]);
         assert!(piece.is_last && transfer.is_done());

@@ -177,8 +177,7 @@ impl Peer {
 
     fn good(&mut self, task: TaskHandle, data: &[u8]) {
         let data_in = Bytes::copy_from_slice(data);
-        self.session
-            .complete(task, TaskResult { data_in: data_in.into(), ..TaskResult::without_data(Status::Good) });
+        self.session.complete(task, TaskResult { data_in, ..TaskResult::without_data(Status::Good) });
     }
 
     fn sent(&mut self) -> Vec<TargetPdu> {

@@ -186,7 +186,7 @@ impl Session {
     fn encode(&mut self, cid: Cid, item: Item) -> Option<TargetPdu> {
         let pdu = match item {
             Item::Answer(handle) => return self.encode_answer(cid, handle),
-            Item::R2t { task, request } => return self.encode_r2t(cid, task, request).map(Into::into),
+            Item::R2t { task, request } => return self.encode_r2t(cid, task, request),
             Item::TaskManagementResponse { itt, response } => {
                 let Numbers { stat_sn, exp_cmd_sn, max_cmd_sn } = self.consume_stat_sn(cid)?;
                 let header = TaskManagementResponse { response, itt, stat_sn, exp_cmd_sn, max_cmd_sn };
@@ -216,10 +216,10 @@ impl Session {
             Item::Message(message) => self.encode_message(cid, message)?,
             Item::StatusAgain { next, until } => return self.encode_status_again(cid, next, until),
             Item::DataAgain { task, run } => return self.encode_data_again(cid, task, run),
-            Item::R2tAgain { task, run } => return self.encode_r2t_again(cid, task, run).map(Into::into),
+            Item::R2tAgain { task, run } => return self.encode_r2t_again(cid, task, run),
             Item::AnswerAgain(handle) => return self.encode_answer_again(cid, handle),
         };
-        Some(pdu.into())
+        Some(pdu)
     }
 
     fn encode_logout(

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
+use lunkeep_common::config::encoding;
 
 use super::client::Failure;
 use super::{CtlContext, absolute, of_target, show};
@@ -135,9 +136,10 @@ fn texts(networks: &[Network]) -> Vec<String> {
 fn account(user: &str, file: &Path) -> Result<Account, Failure> {
     let mut account = Account { user: user.into(), ..Account::default() };
     if file == Path::new("-") {
-        let line = std::io::stdin().lines().next().transpose();
-        let line = line.map_err(|error| Failure::Usage(format!("cannot read the secret: {error}")))?;
-        account.secret = Some(line.unwrap_or_default());
+        let line = std::io::stdin().lines().next().unwrap_or_else(|| Ok(String::new()));
+        let line = line.map_err(Into::into).and_then(|line| encoding::decode(line.as_bytes()));
+        account.secret =
+            Some(line.map_err(|error| Failure::Usage(format!("cannot read the secret: {error}")))?);
     } else {
         account.secret_file = Some(absolute(file)?);
     }

@@ -46,6 +46,7 @@ pub(super) enum Command {
         cancel: bool,
     },
     Remove(NameArgs),
+    #[command(alias = "resize")]
     Grow(GrowArgs),
     Limit(LimitArgs),
     Update(UpdateArgs),

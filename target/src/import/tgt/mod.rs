@@ -100,12 +100,19 @@ fn take(report: &mut Report, place: impl Display, taken: parameters::Taken) {
 }
 
 /// Reports a line that `tgt-admin` ignores. It is harmless if it could only have tuned a LUN.
-fn ignore(report: &mut Report, Setting { place, key, .. }: &Setting) {
+fn ignore(report: &mut Report, setting: &Setting) {
+    let Setting { place, key, .. } = setting;
     if table::rows(Kind::Lun, key).next().is_some() {
         report.note(place, table::ignored(key, "tgt-admin takes it only in `params`"));
     } else {
-        report.problem(place, format_args!("`{key}` {IGNORED}"));
+        refuse_unknown(report, setting);
     }
+}
+
+fn refuse_unknown(report: &mut Report, Setting { place, key, value }: &Setting) {
+    // A word alone may be a secret that an editor has wrapped onto its own line.
+    let subject = if value.is_empty() { "the word on this line".into() } else { format!("`{key}`") };
+    report.problem(place, format_args!("{subject} {IGNORED}"));
 }
 
 /// Parses a positive number, refusing a sign or leading zero: tgtadm reads `010` as octal, and `tgt-admin`
@@ -122,14 +129,14 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn globals(&mut self, root: &Block) {
-        for Setting { place, key, value } in &root.options {
+        for setting @ Setting { place, key, value } in &root.options {
             match key.as_str() {
                 "incomingdiscoveryuser" | "outgoingdiscoveryuser" => drop(single(root, key, self.report)),
                 "default-driver" | "ignore-errors" | "control-port" => {}
                 _ if key.starts_with("iSNS") => {
                     take(self.report, place, table::check(Kind::System, key, value))
                 }
-                _ => self.report.problem(place, format_args!("`{key}` {IGNORED}")),
+                _ => refuse_unknown(self.report, setting),
             }
         }
     }

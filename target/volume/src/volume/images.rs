@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lunkeep_common::disk_format::Doubt;
+use lunkeep_common::text::shell;
 
 use super::formats;
 use super::host::environment;
@@ -17,7 +18,7 @@ use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
 use crate::image::{
     Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, DiskFormat, FileKey, Format, Lineage,
-    OpenError, QemuFormat, chain, qcow2, raw, vhd,
+    OpenError, QemuFormat, advice, chain, qcow2, raw, vhd,
 };
 use crate::settings::paths::folder_of;
 use crate::settings::spec::LunSpec;
@@ -46,7 +47,7 @@ pub enum ImageError {
     #[error(
         "image {} does not exist. To create it, give its size: --disk {},size=10G on the command line, or size = \
          \"10G\" in its [[target.lun]]",
-        path.display(), path.display()
+        path.display(), shell(&advice::value(path))
     )]
     Missing { path: PathBuf },
     /// The format of a new image cannot be inferred from its extension.

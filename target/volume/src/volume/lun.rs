@@ -222,7 +222,7 @@ impl PreparedLun {
 
     /// The configuration with which the server exports this logical unit as LUN `number`.
     pub fn config(&self, number: u16) -> LunConfig {
-        LunConfig { number, unit: self.unit.clone(), properties: self.properties() }
+        LunConfig { number, unit: self.unit.clone(), properties: Some(self.properties()) }
     }
 
     /// The NAA designator that initiators see.

@@ -70,7 +70,7 @@ fn tables(path: &str) -> Vec<Table> {
             assert!(has_default || open.is_none(), "{path}: cannot interpret {line}");
             continue;
         }
-        if let Some(name) = line.strip_prefix("pub struct ").and_then(|rest| rest.strip_suffix(" {")) {
+        if let Some(name) = line.split_once(" struct ").and_then(|(_, rest)| rest.strip_suffix(" {")) {
             let paragraphs = comment.split(|line| line.is_empty()).map(|lines| lines.join("\n")).collect();
             open = Some(Table { name: name.into(), paragraphs, keys: Vec::new() });
         } else if line == "}" {
@@ -84,6 +84,7 @@ fn tables(path: &str) -> Vec<Table> {
         }
         (comment, has_default) = (Vec::new(), false);
     }
+    assert!(!tables.is_empty(), "{path} has no structs");
     tables
 }
 

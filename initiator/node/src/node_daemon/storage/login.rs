@@ -30,9 +30,9 @@ pub(crate) enum LoginError {
     #[error("cannot get random bytes: {0}")]
     Random(#[from] getrandom::Error),
     #[error("{0}: {1}")]
-    Open(IscsiName, ClaimError),
+    Open(IscsiName, Box<ClaimError>),
     #[error("{0}: {1}; if the disk was replaced on purpose, restart the node daemons")]
-    Replaced(IscsiName, ClaimError),
+    Replaced(IscsiName, Box<ClaimError>),
 }
 
 /// Locks the initiator port (ISID) with index `slot` on this node, and builds the settings for logging in to
@@ -85,8 +85,10 @@ pub(super) async fn open(
     let mut options = ClaimOptions::default();
     options.replay_buffer = context.cluster.replay_buffer;
     Claimed::open_with(config, options).await.map_err(|error| match error {
-        ClaimError::Open(OpenError::Identity { .. }) => LoginError::Replaced(url.target.clone(), error),
-        error => LoginError::Open(url.target.clone(), error),
+        ClaimError::Open(OpenError::Identity { .. }) => {
+            LoginError::Replaced(url.target.clone(), error.into())
+        }
+        error => LoginError::Open(url.target.clone(), error.into()),
     })
 }
 

@@ -13,7 +13,8 @@ use crate::image::Access;
 use crate::store::error::StoreError;
 use crate::store::files::HostFiles;
 use crate::store::identity::LunIdentity;
-use crate::store::reservations;
+use crate::store::lun_state::LunStateStore as _;
+use crate::store::reservations::{self, FileState};
 
 /// Moves the state in the directory `from` to `image`. If its former file still exists, that keeps a copy, so
 /// that it stays fenced. An interrupted transfer can be repeated.
@@ -61,12 +62,18 @@ pub fn transfer(
     Ok((LunFolder::settle(location, image, Access::ReadWrite, random)?.begin()?, kept))
 }
 
-/// Whether a copy of `state` would replace registrations that `image` has got while it was served.
+/// Whether a copy of `state` could admit a node that `image` has excluded while it was served.
 pub fn would_lift_fences(state: &StoredState, image: &Path) -> bool {
-    let record = |state: &StoredState| std::fs::read(reservations::file_in(&state.folder)).ok();
-    StoredState::at(&beside(image)).is_some_and(|own| {
-        own.identity != state.identity && own.has_registrations() && record(&own) != record(state)
-    })
+    let load =
+        |state: &StoredState| FileState::new(reservations::file_in(&state.folder), state.identity.naa).load();
+    let is_covered = |own: &StoredState| {
+        let (Ok((old, _)), Ok((new, _))) = (load(own), load(state)) else { return false };
+        own.identity.naa == state.identity.naa
+            && (old.lost, &old.reservation) == (new.lost, &new.reservation)
+            && new.registrations.keys().all(|nexus| old.registrations.contains_key(nexus))
+    };
+    StoredState::at(&beside(image))
+        .is_some_and(|own| own.identity != state.identity && own.has_registrations() && !is_covered(&own))
 }
 
 /// Gives a copy of `state` to the new file that is about to get the canonical path `image`.

@@ -1,4 +1,4 @@
-//! The manifest of one backup: a [record](crate::store::record) that lists its images with their checksums.
+//! The manifest of one backup: a [record] that lists its images with their checksums.
 
 use std::fs::File;
 use std::io::Read as _;

@@ -54,7 +54,7 @@ fn hung_close_of_old_image_does_not_hold_image_mutex() {
     let changed = lun.clone();
     let inserting = thread::spawn(move || changed.set_image(other));
     let until = Instant::now() + DRAIN_TIMEOUT;
-    while lun.image.try_lock().map_or(true, |image| image.spec.path != path) {
+    while lun.image.try_lock().is_none_or(|image| image.spec.path != path) {
         assert!(Instant::now() < until, "the image mutex is held while the old file is closing");
         thread::sleep(Duration::from_millis(1));
     }
