@@ -126,7 +126,7 @@ impl Entry<'_> {
             self.value.as_array().is_some_and(|items| items.iter().all(|item| item.get_ref().is_table()));
         if hints.arrays.contains(&key) && !has_tables {
             return Some(if self.value.is_table() && !source.starts_with('{') {
-                let help = format!("write [[{name}]], with double brackets");
+                let help = format!("begin each entry with [[{name}]], in double brackets");
                 (format!("[{name}] is an array of tables, even with a single entry"), help)
             } else {
                 (format!("key `{key}` is a list of tables"), format!("write {key} = [{{ ... }}]"))
@@ -199,8 +199,8 @@ mod tests {
             ("size = \u{201c}1\u{201d}", "f:2:8: key `size`: ", "typographic"),
             ("child = [{ name = \"a }]\n[[child]]", "f:2:", "`\"`"),
             ("name = 'b'", "f:2:1: duplicate key", "name = 'b'"),
-            ("[child]", "f:2:1: [child] is an array of tables", "write [[child]]"),
-            ("[child.web]", "f:2:2: [child] is an array of tables", "write [[child]]"),
+            ("[child]", "f:2:1: [child] is an array of tables", "with [[child]]"),
+            ("[child.web]", "f:2:2: [child] is an array of tables", "with [[child]]"),
             ("child = {}", "f:2:9: key `child` is a list of tables", "write child = [{ ... }]"),
             ("child = ['a']", "f:2:10: key `child` is a list of tables", ""),
             ("[[web]]\nname = 'a'", "f:2:1: only one [web] is allowed", "single brackets"),

@@ -439,7 +439,9 @@ fn changed_accounts(
     }
     for account in &request.set_chap {
         let new = credential(account, allow_short)?;
-        if !users.contains(&new) {
+        if let Some(same) = users.iter_mut().find(|user| **user == new) {
+            *same = new;
+        } else {
             users.retain(|user| user.name != new.name);
             users.push(new);
         }

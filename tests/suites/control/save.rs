@@ -317,6 +317,27 @@ fn assert_only_restrictions_apply(
 }
 
 #[test]
+fn secret_file_is_saved_even_if_another_has_the_same_secret() {
+    let served = serve();
+    for file in ["old", "new", "other"] {
+        served.folder.write(file, "one-and-the-same");
+    }
+    for (line, files) in [
+        ("access allow A --chap-user u --chap-secret-file @old", &["old"][..]),
+        ("access allow A --chap-user u --chap-secret-file @new", &["new"]),
+        ("access allow B --chap-user u --chap-secret-file @other", &["new", "other"]),
+        ("access set-chap u --secret-file @old", &["old", "new", "other"]),
+        ("access set-chap u --secret-file @new", &["new", "new", "other"]),
+    ] {
+        ctl(&served, line);
+        let text = saved_text(&served);
+        let saved = text.split("secret_file = \"").skip(1).filter_map(|rest| rest.split('"').next());
+        assert_eq!(Vec::from_iter(saved), files, "{line}: {text}");
+    }
+    assert_saved(served).target.stop();
+}
+
+#[test]
 fn only_restrictions_apply_while_the_file_is_invalid() {
     let damage = |served: &Served| drop(served.folder.write("lab.toml", saved_text(served) + "[[half"));
     let repair =

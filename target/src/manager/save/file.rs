@@ -10,6 +10,7 @@ use crate::manager::changes::Scope;
 use crate::manager::configuration::Configuration;
 use crate::manager::inventory::Inventory;
 use crate::manager::temporary::{KEYS, Part, key_value, merge};
+use crate::settings::access::{are_identical, credentials};
 use crate::settings::config::edit::{EditError, Editor};
 use crate::settings::config::secret_files::SecretFiles;
 use crate::settings::config::write::{self, table};
@@ -60,7 +61,15 @@ impl FileWriter<'_> {
         let (mut wanted, mut next) = (before.clone(), active.clone());
         edit(&mut wanted);
         edit(&mut next);
-        let (parts, adopted) = (Part::between(&before, &wanted), Part::between(&active, &next));
+        let mut parts = Part::between(&before, &wanted);
+        let adopted = Part::between(&active, &next);
+        // The same secret in another file changes nothing for the server, but the next reload reads that file.
+        for name in wanted.targets.iter().filter_map(|target| target.name.as_ref()).map(Some).chain([None]) {
+            let Some((old, new)) = before.access(name).zip(wanted.access(name)) else { continue };
+            if old == new && !are_identical(credentials(&old), credentials(&new)) {
+                parts.push(Part::Access(name.cloned()));
+            }
+        }
         // An edit by hand survives if it is in another part, or if repeating it would change nothing.
         let mut repeated = wanted.clone();
         merge(&active, &before, &mut repeated);

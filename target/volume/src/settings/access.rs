@@ -31,6 +31,16 @@ pub fn credentials(rules: &AccessRules) -> impl Iterator<Item = &Credential> {
     rules.authentications().flat_map(Authentication::credentials)
 }
 
+/// Whether two lists have the same credentials, from the same files and variables.
+pub fn are_identical<'a>(
+    one: impl IntoIterator<Item = &'a Credential>,
+    other: impl IntoIterator<Item = &'a Credential>,
+) -> bool {
+    let mut other = other.into_iter();
+    one.into_iter().all(|own| other.next().is_some_and(|other| own.is_identical(other)))
+        && other.next().is_none()
+}
+
 pub trait AccessLists {
     fn credentials(&self) -> impl Iterator<Item = &Credential>;
 }

@@ -191,6 +191,11 @@ impl Credential {
         Ok(Self { name: key_value("a CHAP user name", name)?, secret })
     }
 
+    /// Whether `other` is equal, and also has its secret from the same file or variable.
+    pub fn is_identical(&self, other: &Self) -> bool {
+        self == other && self.secret.origin == other.secret.origin
+    }
+
     /// A warning if the secret is short.
     pub fn note(&self) -> Option<String> {
         (self.secret.bytes.len() < CHAP_SECRET_LEN_MIN).then(|| {

@@ -103,7 +103,7 @@ fn errors_give_position_and_advice() {
         (format!("self_fence = \"10ms\"\n{NODES}"), "expected a duration from 500ms to 1h"),
         (format!("heartbeats = \"1s\"\n{NODES}"), "did you mean `heartbeat`?"),
         (format!("{NODES}[[group]]\nname = \"g\"\n"), "this group has no LUN"),
-        (format!("{NODES}[group]\nname = \"g\"\n"), "write [[group]], with double brackets"),
+        (format!("{NODES}[group]\nname = \"g\"\n"), "begin each entry with [[group]], in double brackets"),
         (format!("{NODES}[[group]]\nname = \"g\"\n{}", LUN.replace(['[', ']'], "")), "write lun = [{ ... }]"),
         (format!("group = [\"g\"]\n{NODES}"), "key `group` is a list of tables"),
         (group("nodes = [\"a\", \"bb\"]"), "there is no node \"bb\""),

@@ -13,9 +13,9 @@ use crate::backend::file::HostFileError;
 use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
 use crate::image::BlockFile as _;
 use crate::limits::CONFIG_LEN_MAX;
-use crate::settings::access::AccessRules;
+use crate::settings::access::{AccessRules, are_identical};
 use crate::settings::model::ServeSpec;
-use crate::settings::spec::LunAddress;
+use crate::settings::spec::{Authentication, LunAddress};
 use crate::topology::access::Selector;
 
 /// Why a configuration file cannot be edited.
@@ -161,17 +161,29 @@ impl Editor {
         // The order of CHAP users matters. Keep the existing entries that already match the new order, remove
         // the other entries, and append the missing users.
         let mut wanted = after.users().iter().peekable();
-        let stay: Vec<_> = before.users().iter().map(|user| wanted.next_if_eq(&user).is_some()).collect();
+        let stay: Vec<_> = before
+            .users()
+            .iter()
+            .map(|user| wanted.next_if(|new| new.is_identical(user)).is_some())
+            .collect();
         let mut removed = retain(table, "chap", &stay);
         wanted.for_each(|user| push(table, "chap", write::account("", user, secret), None));
-        if before.mutual() != after.mutual() {
+        if !are_identical(before.mutual(), after.mutual()) {
             removed.extend(set(
                 table,
                 "mutual_chap",
                 after.mutual().map(|own| write::account("", own, secret).into()),
             ));
         }
-        let is_same = |selector: &Selector| old.entries.get(selector) == new.entries.get(selector);
+        let is_same = |selector: &Selector| {
+            let entries = [old, new].map(|rules| rules.entries.get(selector));
+            let [old, new] = entries.map(|entry| entry.into_iter().flat_map(|it| &it.authentication));
+            entries[0] == entries[1]
+                && are_identical(
+                    old.flat_map(Authentication::credentials),
+                    new.flat_map(Authentication::credentials),
+                )
+        };
         let stay: Vec<_> =
             entries(table, "initiator").into_iter().map(|own| is_same(&selector_of(own))).collect();
         removed.extend(retain(table, "initiator", &stay));

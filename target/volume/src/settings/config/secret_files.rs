@@ -40,7 +40,13 @@ impl<'a> SecretFiles<'a> {
     /// The TOML key and value that refer to a credential's secret. If the secret needs a new file,
     /// [`Self::write`] creates the file later.
     pub fn name(&mut self, credential: &Credential) -> (&'static str, Value) {
-        let configured = self.before.credentials().find(|own| *own == credential);
+        // Equal secrets from different files stay apart, because the user may rotate either.
+        let is_saved = |own: &Credential| {
+            credential.secret.origin == Origin::Unknown
+                && own == credential
+                && matches!(&own.secret.origin, Origin::File(path) if self.is_generated(&real_name(path)))
+        };
+        let configured = self.before.credentials().find(|own| own.is_identical(credential) || is_saved(own));
         let is_intact = |path: &Path| secret::file(path, true).is_ok_and(|now| now == credential.secret);
         let path = match &configured.unwrap_or(credential).secret.origin {
             Origin::Variable(name) => return ("secret_env", name.into()),
@@ -56,6 +62,11 @@ impl<'a> SecretFiles<'a> {
             }
         };
         ("secret_file", path_value(self.config, &path))
+    }
+
+    fn is_generated(&self, path: &Path) -> bool {
+        path.parent() == Some(&self.folder)
+            && path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
     }
 
     /// Makes the new files durable.
@@ -93,12 +104,10 @@ impl<'a> SecretFiles<'a> {
             };
             spec.credentials().filter_map(file).collect()
         };
-        let is_ours = |path: &PathBuf| {
-            path.parent() == Some(&self.folder)
-                && path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
-        };
         let used = files(after);
-        for path in files(self.before).into_iter().filter(|path| is_ours(path) && !used.contains(path)) {
+        for path in
+            files(self.before).into_iter().filter(|path| self.is_generated(path) && !used.contains(path))
+        {
             drop(std::fs::remove_file(path));
         }
     }
