@@ -27,8 +27,8 @@ use crate::tasks;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// iscsi://[user[%password]@]host[:port]/target/lun
-    #[arg(value_parser = RedactingParser(url::parse))]
+    /// iscsi://[user[%password]@]host[:port]/target/lun, or env:NAME for the URL in that variable
+    #[arg(value_parser = RedactingParser(argument::url))]
     url: url::Url,
     /// Unix socket for the NBD server, created with mode 0600. Required without COMMAND; with COMMAND, the
     /// default is a temporary socket.
@@ -130,7 +130,7 @@ async fn serve(
     let variables = place.variables(&arguments.export);
     // Run COMMAND in the foreground and without a watchdog timeout, so that Ctrl-Z can suspend it. This is
     // safe because `attach` holds no reservation that another node could take over.
-    let flags = JobArguments { grace: arguments.grace, foreground: true };
+    let flags = JobArguments { grace: arguments.grace, foreground: true, allow_overlap: true };
     let mut job = Job::start(&arguments.command, variables, flags, Limits::default()).await?;
     if !job.has_command() || arguments.connection.json {
         announce(arguments, first, more, place);

@@ -1,9 +1,12 @@
 //! The COMMAND of `claim`, `lock` and `attach`: its flags, its lease, and the signals that stop it.
 //!
 //! Each of these subcommands runs [`Job::wait`] concurrently with a future that resolves when the disk
-//! becomes unusable, and then calls [`Job::stop`].
+//! becomes unusable, and then calls [`Job::stop`]. The job passes each renewal of the claims' leases on to the
+//! supervisor, which suspends COMMAND when they stay away, even if this process is frozen.
 
 use std::ffi::OsString;
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
 use clap::Args;
@@ -12,20 +15,21 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
 
 use super::failure::{Exit, Failure};
 use super::signals::Signals;
-use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::Claimed;
+use crate::cluster::claim::{self, Phase};
 use crate::limits::LOCK_COMMAND_LIMIT;
 use crate::supervisor::command::{self, Event, Program, Supervised};
 use crate::supervisor::{Lease, Request, Status, now};
 
-/// The longest interval between the keepalives (lease renewals) sent to the supervisor process. The
-/// supervisor stops COMMAND if the lease expires.
+/// The longest interval between two messages that show the supervisor that this process is running.
 const RENEWAL: Duration = Duration::from_millis(250);
 /// Signals that arrive within this interval count as one, because timeout(1) signals both its child and its
 /// process group.
 const SAME_SIGNAL: Duration = Duration::from_millis(100);
 /// How long to wait for killed processes to exit before the user may abort the wait with another signal.
 const KILL_WAIT: Duration = Duration::from_secs(1);
+/// How often the lease may run out while the supervisor starts, before COMMAND is given up.
+const STARTS_MAX: u32 = 16;
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct GraceArguments {
@@ -41,68 +45,97 @@ pub(super) struct JobArguments {
     /// Keep COMMAND in the terminal's process group, so that it can read the terminal.
     #[arg(long)]
     pub(super) foreground: bool,
+    /// For a COMMAND that only uses the disk: never suspend it, and start it without waiting for the previous
+    /// owner's COMMAND to stop. Use it on all nodes or none.
+    #[arg(long, hide_short_help = true)]
+    pub(super) allow_overlap: bool,
 }
 
-/// The conditions under which the supervisor stops COMMAND on its own, even if this process hangs.
+impl JobArguments {
+    /// The value for `ClaimOptions::lease_timeout`.
+    pub(super) fn lease_timeout(self, timeout: Duration) -> Option<Duration> {
+        (!self.allow_overlap).then_some(timeout)
+    }
+}
+
+/// The conditions under which the supervisor suspends or stops COMMAND on its own, even if this process hangs.
 #[derive(Default)]
 pub(super) struct Limits {
     /// How long this process may be suspended or hung before the supervisor stops COMMAND.
     pub(super) stall: Option<Duration>,
-    pub(super) self_fence: Option<SelfFence>,
-}
-
-/// The state of `--self-fence`, which kills COMMAND before a standby node can take the LUN over.
-pub(super) struct SelfFence {
-    /// The shortest heartbeat timeout after which any standby node takes over.
-    pub(super) timeout: Duration,
-    /// The send time of the last heartbeat that the target confirmed. A standby's takeover timeout cannot
-    /// have started before this time.
-    pub(super) heartbeat: watch::Receiver<Option<Instant>>,
-}
-
-impl SelfFence {
-    /// The time left until COMMAND must be killed. A tenth of the timeout is kept as a margin for the kill
-    /// and for clock drift.
-    fn remaining(&self) -> Duration {
-        let age = self.heartbeat.borrow().map_or(Duration::MAX, |sent| sent.elapsed());
-        (self.timeout - self.timeout / 10).saturating_sub(age)
-    }
-
-    /// Waits until the target has confirmed a heartbeat sent within the last `timeout / 2`, so that COMMAND
-    /// is not killed as soon as it starts. A newly granted claim may have no confirmed heartbeat yet.
-    async fn ready(&mut self, patience: Duration) -> Result<(), Failure> {
-        let limit = self.timeout / 2;
-        let recent = self.heartbeat.wait_for(|sent| sent.is_some_and(|sent| sent.elapsed() < limit));
-        if timeout(patience, recent).await.is_ok_and(|heartbeat| heartbeat.is_ok()) {
-            return Ok(());
-        }
-        let message = "the target confirms no heartbeat in time for --self-fence; the command was not run";
-        Err(Failure { exit: Exit::Unreachable, message: message.into() })
-    }
+    /// COMMAND runs only while all of these leases are valid.
+    pub(super) leases: Vec<watch::Receiver<claim::Lease>>,
+    /// COMMAND starts before the claims are granted, and needs no lease until then.
+    pub(super) early: bool,
+    /// Kill COMMAND instead of suspending it.
+    pub(super) self_fence: bool,
 }
 
 impl Limits {
-    fn lease(&self, grace: Duration) -> Lease {
+    fn earliest(&self) -> claim::Lease {
+        self.leases.iter().map(|lease| *lease.borrow()).min().unwrap_or(claim::Lease::Unlimited)
+    }
+
+    /// Waits until any lease changes. Cancel-safe.
+    async fn changed(&mut self) {
+        let changes = self.leases.iter_mut().map(|lease| async {
+            if lease.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        });
+        let mut changes: Vec<_> = changes.map(Box::pin).collect();
+        poll_fn(|context| {
+            let any = changes.iter_mut().any(|change| change.as_mut().poll(context).is_ready());
+            if any { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
+    /// Waits until COMMAND may start.
+    async fn valid(&mut self) -> Result<(), Failure> {
+        let patience = self.stall.unwrap_or(Duration::MAX);
+        let renewed = async {
+            while !self.early && !self.earliest().is_valid() {
+                if self.earliest() == claim::Lease::None {
+                    return Err(lost_before_start());
+                }
+                self.changed().await;
+            }
+            Ok(())
+        };
+        timeout(patience, renewed).await.unwrap_or_else(|_| Err(unconfirmed_before_start()))
+    }
+
+    /// The supervisor's deadlines. While no claim is held, `suspend_at` stays as it is.
+    fn deadlines(&self, suspend_at: Duration, grace: Duration) -> Lease {
+        // Read this clock first, so that a pause of this process can only shorten the lease.
         let now = now();
+        let suspend_at = match self.earliest() {
+            claim::Lease::None => suspend_at,
+            lease => now.saturating_add(lease.remaining()),
+        };
         // Add one keepalive interval (`RENEWAL`), because `stall` counts from the start of a hang, which may
         // be just before the next keepalive.
         let terminate_at = self.stall.map_or(Duration::MAX, |stall| now + stall + RENEWAL);
-        let fence_at =
-            self.self_fence.as_ref().map_or(Duration::MAX, |fence| now.saturating_add(fence.remaining()));
-        Lease { terminate_at, kill_at: terminate_at.saturating_add(grace).min(fence_at) }
+        let fence_at = if self.self_fence { suspend_at } else { Duration::MAX };
+        Lease { suspend_at, terminate_at, kill_at: terminate_at.saturating_add(grace).min(fence_at) }
     }
 
     fn explain(&self, lease: Lease) -> String {
-        match &self.self_fence {
-            Some(fence) if lease.kill_at < lease.terminate_at => {
-                let seconds = fence.timeout.as_secs_f64();
-                format!("no heartbeat was confirmed within {seconds} s (--self-fence)")
-            }
-            _ => {
-                format!("this process was stopped or hung for {} s", self.stall.unwrap_or_default().as_secs())
-            }
+        if lease.kill_at < lease.terminate_at {
+            return "no heartbeat was confirmed in time (--self-fence)".into();
         }
+        format!("this process was stopped or hung for {} s", self.stall.unwrap_or_default().as_secs())
     }
+}
+
+pub(super) fn lost_before_start() -> Failure {
+    Failure { exit: Exit::ClaimLost, message: "the claim was lost before the command started".into() }
+}
+
+pub(super) fn unconfirmed_before_start() -> Failure {
+    let message = "the target does not confirm the claim; the command was not run";
+    Failure { exit: Exit::Unreachable, message: message.into() }
 }
 
 /// Why [`Job::wait`] returned.
@@ -131,6 +164,8 @@ pub(super) struct Job {
     stage: Stage,
     grace: Duration,
     limits: Limits,
+    /// The end of the lease that the supervisor was last given.
+    suspend_at: Duration,
     renewals: Interval,
     last_signal: Option<Instant>,
     /// The reason why the supervisor's lease expired, or `None` if it has not expired.
@@ -146,11 +181,7 @@ impl Job {
         mut limits: Limits,
     ) -> Result<Self, Failure> {
         let grace = Duration::from_secs(arguments.grace.grace);
-        let mut pause = RENEWAL;
-        if let Some(fence) = &mut limits.self_fence {
-            fence.ready(limits.stall.unwrap_or(fence.timeout)).await?;
-            pause = pause.min(fence.timeout / 20);
-        }
+        let mut suspend_at = if limits.early { Duration::MAX } else { Duration::ZERO };
         let mut command = None;
         if let Some((name, rest)) = words.split_first() {
             let program = Program {
@@ -159,12 +190,22 @@ impl Job {
                 environment: variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
                 foreground: arguments.foreground,
             };
-            let started = Supervised::start(program, grace, limits.lease(grace)).await;
-            command = Some(started.map_err(|error| Failure::local(error.to_string()))?);
+            for _ in 0..STARTS_MAX {
+                limits.valid().await?;
+                let lease = limits.deadlines(suspend_at, grace);
+                suspend_at = lease.suspend_at;
+                let started = Supervised::start(program.clone(), grace, lease).await;
+                command = started.map_err(|error| Failure::local(error.to_string()))?;
+                if command.is_some() {
+                    break;
+                }
+            }
+            command.as_ref().ok_or_else(unconfirmed_before_start)?;
         }
-        let mut renewals = interval(pause);
+        let mut renewals = interval(RENEWAL);
         renewals.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Ok(Self { command, stage: Stage::Running, grace, limits, renewals, last_signal: None, expiry: None })
+        let stage = Stage::Running;
+        Ok(Self { command, stage, grace, limits, suspend_at, renewals, last_signal: None, expiry: None })
     }
 
     pub(super) const fn has_command(&self) -> bool {
@@ -200,10 +241,22 @@ impl Job {
                     Event::Ended(status) => self.stage = Stage::Ended(Some(status)),
                     Event::Orphaned => self.stage = Stage::Ended(None),
                 },
-                _ = self.renewals.tick() => command.request(Request::Renew(self.limits.lease(self.grace))),
+                _ = self.renewals.tick() => self.renew(),
+                () = self.limits.changed() => self.renew(),
                 () = signals.next() => self.escalate(),
             }
         }
+    }
+
+    fn renew(&mut self) {
+        let lease = self.limits.deadlines(self.suspend_at, self.grace);
+        self.suspend_at = lease.suspend_at;
+        self.command.iter().for_each(|command| command.request(Request::Renew(lease)));
+    }
+
+    /// After a loss: COMMAND is never resumed, and is killed when its lease ends.
+    pub(super) fn revoke(&self) {
+        self.command.iter().for_each(|command| command.request(Request::Revoke));
     }
 
     fn escalate(&mut self) {

@@ -27,7 +27,7 @@ use crate::tasks;
 
 const RESUME_INTERVAL: Duration = Duration::from_millis(200);
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Program {
     pub name: OsString,
     pub arguments: Vec<OsString>,
@@ -105,8 +105,8 @@ pub struct Supervised {
 
 impl Supervised {
     /// Starts `program` under a supervisor, and returns once it is running. Descendants that outlive it get
-    /// `grace` between SIGTERM and SIGKILL.
-    pub async fn start(program: Program, grace: Duration, lease: Lease) -> io::Result<Self> {
+    /// `grace` between SIGTERM and SIGKILL. Returns `None` if the lease ran out before it could start.
+    pub async fn start(program: Program, grace: Duration, lease: Lease) -> io::Result<Option<Self>> {
         let foreground = program.foreground;
         let (supervisor, socket) = spawn_supervisor(foreground)
             .map_err(|error| io::Error::other(format!("cannot start the supervisor process: {error}")))?;
@@ -128,8 +128,9 @@ impl Supervised {
         match reply {
             Some(Reply::Started { pid }) => {
                 this.backstop = Backstop::start(if foreground { pid } else { -pid });
-                Ok(this)
+                Ok(Some(this))
             }
+            Some(Reply::Expired(_)) => Ok(None),
             Some(Reply::Failed(reason)) => Err(io::Error::other(reason)),
             _ => Err(io::Error::other("the supervisor process has died")),
         }

@@ -10,7 +10,8 @@
 //!
 //! | Event | Action on the whole tree |
 //! |---|---|
-//! | The owner requests it, or its [`Lease`] expires | SIGTERM, and SIGKILL after the grace time |
+//! | The [`Lease`] is not renewed | SIGSTOP, and SIGCONT at a later renewal |
+//! | The owner requests it, or hangs for too long | SIGTERM unless suspended, and SIGKILL after the grace time |
 //! | The program exits and leaves descendants | The same, unless they are to be kept |
 //! | The owner dies | SIGKILL |
 //! | The supervisor dies | SIGKILL from the owner, which is a subreaper too ([`children`]) |
@@ -22,6 +23,7 @@ pub mod children;
 pub mod command;
 mod process;
 mod protocol;
+mod suspension;
 pub(crate) mod tree;
 
 pub use process::own_program;

@@ -14,6 +14,7 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
 use super::protocol::{Lease, Reply, Request, Start, Status, send, standard_input};
+use super::suspension::Suspension;
 use super::tree;
 use crate::cluster::membership::driver::now;
 
@@ -56,6 +57,9 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
     let (reader, mut writer) = standard_input()?.into_split();
     let mut requests = BufReader::new(reader).lines();
     let Some(Start { program, leftovers, lease }) = receive(&mut requests).await else { return Ok(()) };
+    if now() >= lease.suspend_at {
+        return send(&mut writer, &Reply::Expired(lease)).await;
+    }
     let program = match spawn(program) {
         Ok(child) => Pid::from_child(&child),
         Err(error) => return send(&mut writer, &Reply::Failed(error.to_string())).await,
@@ -64,6 +68,8 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
     drop(send(&mut writer, &Reply::Started { pid: program.as_raw_nonzero().get() }).await);
     let mut schedule = Schedule::new(lease);
     let (mut status, mut has_owner, mut warned) = (None, true, false);
+    let mut suspension: Option<Suspension> = None;
+    let mut reported = false;
     loop {
         let has_children = tree::reap(|pid, how| {
             if pid == program && status.is_none() {
@@ -71,14 +77,26 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
                 leftovers.inspect(|grace| schedule.program_exited(now(), *grace));
             }
         });
-        if let Some(status) = status.filter(|_| !has_children || !schedule.is_stopping()) {
+        if let Some(status) = status.filter(|_| !reported && (!has_children || !schedule.is_stopping())) {
+            reported = true;
             drop(send(&mut writer, &Reply::Ended(status)).await);
+        }
+        if reported && !has_children {
             return Ok(());
         }
         let expired = schedule.expire(now());
-        match schedule.due(now()) {
+        let action = schedule.due(now());
+        if matches!(action, None | Some(Action::Terminate)) {
+            suspension.take().into_iter().for_each(Suspension::resume);
+        }
+        match action {
+            Some(Action::Suspend) => match &mut suspension {
+                Some(suspension) => suspension.enforce(),
+                None => suspension = Some(Suspension::begin()),
+            },
             Some(Action::Terminate) => tree::terminate(program),
             Some(Action::Kill) => {
+                suspension.take().into_iter().for_each(Suspension::kill);
                 // Signal the program directly, which is faster than a search of /proc. Its ID cannot be
                 // reused before it is reaped.
                 if status.is_none() {
@@ -101,7 +119,7 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
                 schedule.request(now(), request.unwrap_or(Request::Kill));
             }
             _ = exits.recv() => {}
-            () = sleep(schedule.pause(now())) => {}
+            () = sleep(schedule.pause(now(), suspension.is_some())) => {}
         }
     }
 }
@@ -123,12 +141,13 @@ impl Status {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
+    Suspend,
     Terminate,
     Kill,
 }
 
-/// Decides when the process tree gets SIGTERM and SIGKILL. Once termination has begun, these deadlines can
-/// only move earlier.
+/// Decides when the process tree is suspended, and when it gets SIGTERM and SIGKILL. Once termination has
+/// begun, its deadlines can only move earlier.
 #[derive(Debug)]
 struct Schedule {
     lease: Lease,
@@ -157,6 +176,7 @@ impl Schedule {
             Request::Renew(lease) if now < self.lease_end() => self.lease = lease,
             Request::Renew(_) => {}
             Request::Terminate { grace } => self.stop(now, now.saturating_add(grace)),
+            Request::Revoke => self.stop(Duration::MAX, self.lease.suspend_at.max(now)),
             Request::Kill => self.stop(Duration::MAX, now),
         }
     }
@@ -180,7 +200,7 @@ impl Schedule {
     fn expire(&mut self, now: Duration) -> Option<Lease> {
         let lease =
             (now >= self.lease_end()).then(|| std::mem::replace(&mut self.lease, Lease::UNLIMITED))?;
-        self.stop(lease.terminate_at, lease.kill_at);
+        self.stop(lease.terminate_at, lease.kill_at.min(lease.suspend_at.max(now)));
         Some(lease)
     }
 
@@ -188,24 +208,31 @@ impl Schedule {
         if now >= self.kill_at {
             return Some(Action::Kill);
         }
+        if now >= self.lease.suspend_at {
+            return Some(Action::Suspend);
+        }
         (now >= self.terminate_at && !std::mem::replace(&mut self.terminated, true))
             .then_some(Action::Terminate)
     }
 
-    fn pause(&self, now: Duration) -> Duration {
+    fn pause(&self, now: Duration, is_suspended: bool) -> Duration {
         if let Some(late) = now.checked_sub(self.kill_at) {
             // Repeat SIGKILL at increasing intervals, because a scan of /proc can miss a newly forked
             // process.
             return late.clamp(Duration::from_millis(1), SLEEP_MAX);
         }
-        let terminate_at = if self.terminated { Duration::MAX } else { self.terminate_at };
-        terminate_at.min(self.kill_at).min(self.lease_end()).saturating_sub(now).min(SLEEP_MAX)
+        let next = match (is_suspended, self.terminated) {
+            (true, _) => now + Suspension::RECHECK,
+            (false, true) => self.lease.suspend_at,
+            (false, false) => self.lease.suspend_at.min(self.terminate_at),
+        };
+        next.min(self.kill_at).min(self.lease_end()).saturating_sub(now).min(SLEEP_MAX)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Action::{Kill, Terminate};
+    use super::Action::{Kill, Suspend, Terminate};
     use super::*;
 
     const fn at(seconds: u64) -> Duration {
@@ -213,7 +240,11 @@ mod tests {
     }
 
     const fn lease(terminate: u64, kill: u64) -> Lease {
-        Lease { terminate_at: at(terminate), kill_at: at(kill) }
+        Lease { suspend_at: Duration::MAX, terminate_at: at(terminate), kill_at: at(kill) }
+    }
+
+    const fn until(suspend: u64) -> Lease {
+        Lease { suspend_at: at(suspend), ..Lease::UNLIMITED }
     }
 
     /// Simulates up to 60 seconds, starting at time `from`, and returns the actions up to the first SIGKILL.
@@ -227,6 +258,28 @@ mod tests {
             }
         }
         actions
+    }
+
+    #[test]
+    fn sigterm_waits_for_the_renewal_that_resumes_the_tree() {
+        let mut schedule = Schedule::new(until(2));
+        assert_eq!([1, 2].map(|now| schedule.due(at(now))), [None, Some(Suspend)]);
+        schedule.request(at(3), Request::Terminate { grace: at(4) });
+        assert_eq!(schedule.due(at(3)), Some(Suspend));
+        schedule.request(at(4), Request::Renew(until(6)));
+        assert_eq!(actions(&mut schedule, 4), [(4, Terminate), (6, Suspend), (7, Kill)]);
+    }
+
+    #[test]
+    fn tree_that_cannot_be_resumed_is_killed_at_the_end_of_its_lease() {
+        for (revoked_at, expected) in [(1, &[(1, Terminate), (3, Kill)][..]), (5, &[(5, Kill)])] {
+            let mut schedule = Schedule::new(until(3));
+            schedule.request(at(revoked_at), Request::Revoke);
+            schedule.request(at(revoked_at), Request::Terminate { grace: at(30) });
+            assert_eq!(actions(&mut schedule, revoked_at), expected);
+        }
+        let mut stalled = Schedule::new(Lease { suspend_at: at(3), ..lease(4, 30) });
+        assert_eq!(actions(&mut stalled, 1), [(3, Suspend), (4, Kill)]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 pub(crate) struct Start<P> {
     pub(crate) program: P,
     /// The time between SIGTERM and SIGKILL for descendants that remain when the program exits by itself.
-    /// With `None` they keep running, as children of the supervisor's parent.
+    /// With `None` they keep running, and the supervisor goes on serving the lease and requests for them.
     pub(crate) leftovers: Option<Duration>,
     pub(crate) lease: Lease,
 }
@@ -22,25 +22,29 @@ pub(crate) struct Start<P> {
 /// A message that the owning process sends to the supervisor after `Start`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Replaces the lease, unless it has expired.
+    /// Replaces the lease, unless its `terminate_at` or `kill_at` has passed. Resumes a suspended tree.
     Renew(Lease),
-    /// SIGTERM now, and SIGKILL after `grace`.
+    /// SIGTERM now or when the tree is resumed, and SIGKILL after `grace`.
     Terminate {
         grace: Duration,
     },
+    /// The lease will not be renewed, so SIGKILL replaces the suspension.
+    Revoke,
     Kill,
 }
 
-/// The times, on the clock of [`now`](super::now), at which the supervisor sends SIGTERM and SIGKILL to the process tree
-/// unless the lease is renewed.
+/// The times, on the clock of [`now`](super::now), at which the supervisor sends SIGSTOP, SIGTERM and SIGKILL to the
+/// process tree unless the lease is renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
+    pub suspend_at: Duration,
     pub terminate_at: Duration,
     pub kill_at: Duration,
 }
 
 impl Lease {
-    pub(crate) const UNLIMITED: Self = Self { terminate_at: Duration::MAX, kill_at: Duration::MAX };
+    pub(crate) const UNLIMITED: Self =
+        Self { suspend_at: Duration::MAX, terminate_at: Duration::MAX, kill_at: Duration::MAX };
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +54,8 @@ pub(crate) enum Reply {
     },
     /// The program could not be started. This is the last reply.
     Failed(String),
-    /// This lease was not renewed in time, and the tree is being stopped.
+    /// This lease was not renewed in time, and the tree is being stopped. In place of `Started`, it is the
+    /// last reply.
     Expired(Lease),
     /// The program has exited. So have its descendants, unless `Start::leftovers` lets them keep running.
     /// This is the last reply.

@@ -1,6 +1,6 @@
 //! Finds, signals and reaps the descendants of a process.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -125,32 +125,50 @@ pub(super) fn below(root: Pid, spared: &[Pid]) -> io::Result<Vec<Pid>> {
     Ok(search(root, spared)?.into_iter().map(|process| process.pid).collect())
 }
 
-struct Found {
-    pid: Pid,
+pub(super) struct Found {
+    pub(super) pid: Pid,
     group: i32,
+    /// The process group, if it has no live member outside the tree.
+    pub(super) own_group: Option<Pid>,
+    pub(super) is_stopped: bool,
+    pub(super) has_threads: bool,
 }
 
-fn search(root: Pid, spared: &[Pid]) -> io::Result<Vec<Found>> {
-    let mut children: HashMap<i32, Vec<(i32, i32, bool)>> = HashMap::new();
+/// As [`below`], with details. Parents come before their children.
+pub(super) fn search(root: Pid, spared: &[Pid]) -> io::Result<Vec<Found>> {
+    let mut children: HashMap<i32, Vec<(Found, bool)>> = HashMap::new();
     for process in all_processes().map_err(io::Error::other)? {
         let stat = match process.and_then(|process| process.stat()) {
             // Gone, or hidden from this user (`hidepid`, proc(5)).
             Err(ProcError::NotFound(_) | ProcError::PermissionDenied(_)) => continue,
             stat => stat.map_err(io::Error::other)?,
         };
-        let ended = has_ended(stat.state, stat.num_threads);
-        children.entry(stat.ppid).or_default().push((stat.pid, stat.pgrp, ended));
+        let Some(pid) = Pid::from_raw(stat.pid) else { continue };
+        let process = Found {
+            pid,
+            group: stat.pgrp,
+            own_group: None,
+            is_stopped: stat.state == 'T',
+            has_threads: stat.num_threads > 1,
+        };
+        children.entry(stat.ppid).or_default().push((process, has_ended(stat.state, stat.num_threads)));
     }
     let mut found = Vec::new();
-    let mut parents = vec![root.as_raw_nonzero().get()];
+    let mut parents = vec![root];
     while let Some(parent) = parents.pop() {
-        for (id, group, ended) in children.remove(&parent).unwrap_or_default() {
-            let Some(pid) = Pid::from_raw(id).filter(|pid| !spared.contains(pid)) else { continue };
-            parents.push(id);
+        let Some(family) = children.get_mut(&parent.as_raw_nonzero().get()) else { continue };
+        for (process, ended) in family.extract_if(.., |(process, _)| !spared.contains(&process.pid)) {
+            parents.push(process.pid);
             if !ended {
-                found.push(Found { pid, group });
+                found.push(process);
             }
         }
+    }
+    let others = children.values().flatten().filter(|(_, ended)| !ended);
+    let shared: HashSet<i32> = others.map(|(process, _)| process.group).collect();
+    // Group 1 would address every process (kill(2)), and group 0 is one of another PID namespace.
+    for process in found.iter_mut().filter(|process| process.group > 1 && !shared.contains(&process.group)) {
+        process.own_group = Pid::from_raw(process.group);
     }
     Ok(found)
 }

@@ -45,6 +45,7 @@ If COMMAND uses the same codes, the events of --json tell them apart.";
 #[derive(Debug, Args)]
 #[command(help_template = TEMPLATE, after_help = EXAMPLES, after_long_help = format!("{EXAMPLES}\n\n{NOTES}"))]
 #[command(group = ArgGroup::new("waiting").args(["wait", "standby"]))]
+#[command(group = ArgGroup::new("takeover").args(["standby", "force"]))]
 #[command(group = ArgGroup::new("task").args(["status", "release", "migrate"]).conflicts_with_all(["command", "socket", "device", "standby", "early", "layout"]))]
 pub(in super::super) struct Arguments {
     /// iscsi://[user[%password]@]host[:port]/target/lun
@@ -69,7 +70,10 @@ pub(in super::super) struct Arguments {
     #[arg(help_heading = "Failover")]
     pub(super) standby: bool,
     /// With --standby: seconds without a heartbeat before the takeover, 0.25 or more [default: 2].
-    #[arg(long, value_name = "SECONDS", requires = "standby", value_parser = standby_timeout)]
+    ///
+    /// COMMAND is suspended after nine tenths of this time, so give all nodes the same value. With --force:
+    /// the value that the owner uses.
+    #[arg(long, value_name = "SECONDS", requires = "takeover", value_parser = standby_timeout)]
     #[arg(help_heading = "Failover")]
     standby_timeout: Option<Duration>,
     /// If the target is down at startup, wait for it, for at most SECONDS if given.
@@ -236,7 +240,7 @@ impl Arguments {
         options.heartbeat = self.standby;
         options.wait_for_target = wait_for_target;
         options.replay_buffer = self.replay_buffer;
-        options.self_fences = self.supervision.self_fence.is_some();
+        options.lease_timeout = super::supervision::lease_timeout(self);
         let config = self.config().await?;
         let lun = tokio::select! {
             lun = Claimed::open_with(config, options) => lun?,
@@ -257,7 +261,7 @@ impl Arguments {
             ModeArgument::Shared => Mode::Shared { incarnation: getrandom::u32()? },
         };
         let claimant = Claimant { cluster: self.cluster, node: self.node, mode };
-        let mut config = self.connection.login().claimed_lun(&self.url, self.patience(), claimant).await?;
+        let mut config = self.connection.login().claimed_lun(&self.url, 0, self.patience(), claimant).await?;
         config.lun.portals.extend_from_slice(&self.portals);
         Ok(ClaimedConfig { early: self.early, ..config })
     }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::super::failure::{Exit, Failure};
-use super::super::job::{Job, Outcome, unconfirmed};
+use super::super::job::{Job, Outcome, lost_before_start, unconfirmed, unconfirmed_before_start};
 use super::super::place::{Place, exit_code};
 use super::super::signals::Signals;
 use super::device::Device;
@@ -35,8 +35,10 @@ pub(super) async fn run(
     reporter: &Reporter,
     signals: &mut Signals,
 ) -> Result<ExitCode, Failure> {
-    let (place, server) = match export(arguments, lun) {
+    let ready = if epoch.is_some() { ready(arguments, lun, signals).await } else { Ok(()) };
+    let (place, server) = match ready.and_then(|()| export(arguments, lun)) {
         Ok(exported) => exported,
+        Err(failure) if matches!(failure.exit, Exit::ClaimLost | Exit::Unreachable) => return Err(failure),
         Err(failure) => return leave(arguments, lun, reporter, signals).await.and(Err(failure)),
     };
     let (end, writes_lost) = (server.end(), server.writes_lost());
@@ -113,6 +115,19 @@ pub(super) async fn run(
         leave(arguments, lun, reporter, signals).await?;
     }
     exit_code(result?, served)
+}
+
+/// Waits until the previous owner's lease has ended.
+async fn ready(arguments: &Arguments, lun: &Claimed, signals: &mut Signals) -> Result<(), Failure> {
+    tokio::select! {
+        biased;
+        ready = lun.ready() => ready.map_err(|_| lost_before_start()),
+        () = unconfirmed(lun, arguments.patience()) => Err(unconfirmed_before_start()),
+        () = signals.next() => {
+            let message = "interrupted while waiting for the previous owner's lease".into();
+            Err(Failure { exit: Exit::Conflict, message })
+        }
+    }
 }
 
 fn export(arguments: &Arguments, lun: &Claimed) -> Result<(Place, Server), Failure> {
@@ -239,6 +254,9 @@ impl Disk<'_> {
         };
         let mut parks = matches!(end, Some(End::Expired(_)));
         let device_failed = matches!(end, Some(End::Device(_)));
+        if matches!(end, Some(End::Lost(_))) {
+            job.revoke();
+        }
         let mut failure = end.map(|end| match end {
             End::Lost(reason) | End::Expired(reason) => lost(&reason),
             End::WritesLost => lost_writes(self.reporter, stopped),

@@ -62,7 +62,8 @@ pub(super) struct Arguments {
     /// Lock only the range from A up to but not including B, in any unit that all users agree on.
     #[arg(long, value_name = "A-B", value_parser = span)]
     range: Option<Span>,
-    /// Fence a holder that has not responded for this many seconds, and take its locks; 0: never.
+    /// Fence a holder that has not responded for this many seconds, and take its locks 2 seconds later, when
+    /// its COMMAND is suspended; 0: never.
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     holder_timeout: u64,
     /// Stop COMMAND if the target is unreachable, or this process is suspended, for this many seconds.
@@ -182,6 +183,8 @@ impl Arguments {
         }
         let mut options = ClaimOptions::default();
         options.layout = layout;
+        // Unlike --holder-timeout, this is the same on all nodes.
+        options.lease_timeout = self.job.lease_timeout(Claimed::STANDBY_TIMEOUT);
         Ok(Claimed::open_with(config, options).await?)
     }
 }
@@ -304,7 +307,8 @@ async fn hold(
     let mut variables = place.variables("");
     variables.push(("LUNKEEP_LOCK", name.to_string().into()));
     let patience = Duration::from_secs(arguments.path_timeout);
-    let limits = Limits { stall: Some(patience), self_fence: None };
+    let leases = [Some(claimed), lock_lun].into_iter().flatten().map(Claimed::lease).collect();
+    let limits = Limits { stall: Some(patience), leases, ..Limits::default() };
     let mut job = Job::start(&arguments.command, variables, arguments.job, limits).await?;
     let lost = |reason: &str| Failure {
         exit: Exit::ClaimLost,
@@ -329,6 +333,9 @@ async fn hold(
             (Some(lost(&reason)), true)
         }
     };
+    if failure.is_some() {
+        job.revoke();
+    }
     job.stop(signals).await;
     end.cancel();
     let flushed = async {

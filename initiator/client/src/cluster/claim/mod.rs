@@ -8,7 +8,9 @@ pub mod driver;
 pub mod machine;
 
 #[doc(inline)]
-pub use driver::{ClaimError, ClaimOptions, Claimed, ClaimedConfig, LockArea, StandbyEvent, Status, Step};
+pub use driver::{
+    ClaimError, ClaimOptions, Claimed, ClaimedConfig, Lease, LockArea, StandbyEvent, Status, Step,
+};
 #[doc(inline)]
 pub use machine::{
     Answer, Basis, ClaimKey, ClaimRecord, Command, CommandId, Config, DiskLayout, Event, EvictionProof,

@@ -54,11 +54,11 @@ pub struct ClaimOptions {
     /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
     /// cache. 64 MiB by default; zero turns replay off.
     pub replay_buffer: u64,
-    /// Set by `--self-fence`. If the claim ends because the LUN's content was replaced, leave the reservation
-    /// key unchanged instead of marking the LUN as free (parked). A standby node then waits for its full
-    /// timeout, which this node may need to stop COMMAND.
-    #[doc(hidden)]
-    pub self_fences: bool,
+    /// Gives the claim a [`Lease`](super::Lease) of nine tenths of this time, and makes
+    /// [`Claimed::ready`](super::Claimed::ready) allow all of it for a fenced owner's lease. The nodes of a
+    /// LUN must use the same value, normally the standby timeout. Heartbeats renew the lease; without them,
+    /// the checks of the reservation do, at least four times in this period. `None` by default.
+    pub lease_timeout: Option<Duration>,
 }
 
 impl Default for ClaimOptions {
@@ -68,7 +68,7 @@ impl Default for ClaimOptions {
             heartbeat: false,
             wait_for_target: Duration::ZERO,
             replay_buffer: REPLAY_BUFFER,
-            self_fences: false,
+            lease_timeout: None,
         }
     }
 }

@@ -5,6 +5,7 @@
 //! commands, so it continues during a long flush or fence. A failure is ignored: RESERVATION CONFLICT is
 //! normal while the key changes, and the [`Lun`] reports unit attentions to the claim.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::claim_format::KeyFlags;
@@ -14,6 +15,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
 use super::Status;
+use super::lease::Leases;
 use crate::block::Lun;
 use crate::cluster::claim::Phase;
 use crate::iscsi::commands::PersistentReserveOut;
@@ -36,6 +38,7 @@ pub(super) async fn run(
     lun: Lun,
     mut status: watch::Receiver<Status>,
     confirmed: watch::Sender<Option<Instant>>,
+    leases: Arc<Leases>,
 ) {
     let mut tasks = JoinSet::new();
     let mut outstanding: Vec<(Instant, AbortHandle)> = Vec::new();
@@ -50,11 +53,25 @@ pub(super) async fn run(
         let (overtaken, backlog): (Vec<_>, Vec<_>) =
             outstanding.iter().partition(|(sent, _)| Some(*sent) < latest);
         overtaken.iter().filter(|(sent, _)| sent.elapsed() > LOST_AFTER).for_each(|(_, task)| task.abort());
-        if let Some(key) = key(&status.borrow())
+        let sent = Instant::now();
+        let current = *status.borrow();
+        if let Some(key) = key(&current)
             && (backlog.len() < BACKLOG || tick.is_multiple_of(SLOWDOWN))
             && outstanding.len() < OUTSTANDING_MAX
         {
-            outstanding.push((Instant::now(), tasks.spawn(beat(lun.clone(), key, confirmed.clone()))));
+            let (lun, confirmed, leases) = (lun.clone(), confirmed.clone(), leases.clone());
+            let beat = async move {
+                if !beat(&lun, key).await {
+                    return;
+                }
+                confirmed.send_modify(|latest| *latest = Some(sent).max(*latest));
+                leases.count_change();
+                // During a path failover even a fenced node can be registered for a moment.
+                if current.phase != Phase::Verifying {
+                    leases.renew(sent);
+                }
+            };
+            outstanding.push((sent, tasks.spawn(beat)));
         }
     }
 }
@@ -63,10 +80,7 @@ fn key(status: &Status) -> Option<Key> {
     status.key.filter(|&key| KeyFlags::of(key).heartbeat && status.phase != Phase::Lost)
 }
 
-async fn beat(lun: Lun, key: Key, confirmed: watch::Sender<Option<Instant>>) {
+async fn beat(lun: &Lun, key: Key) -> bool {
     let list = BasicList { key, service_action_key: key, activate_persist: true, ..BasicList::default() };
-    let sent = Some(Instant::now());
-    if lun.run(&PersistentReserveOut::Register(list)).await.is_ok() {
-        confirmed.send_modify(|latest| *latest = sent.max(*latest));
-    }
+    lun.run(&PersistentReserveOut::Register(list)).await.is_ok()
 }

@@ -21,13 +21,15 @@
 //!   access to the lock blocks.
 //!
 //! The caller decides when to claim and when to park, or lets [`Claimed::stand_by`] watch the owner's
-//! heartbeats.
+//! heartbeats. A grant fences the previous owner's I/O at once; [`Claimed::ready`] also waits for its
+//! [`Lease`].
 
 mod config;
 mod detector;
 mod doubt;
 mod execute;
 mod heartbeat;
+mod lease;
 mod local;
 mod locks;
 mod maintenance;
@@ -53,6 +55,7 @@ use tokio::time::Instant;
 
 pub use crate::cluster::claim::DiskLayout;
 pub use config::{ClaimError, ClaimOptions, ClaimedConfig, Status, Step};
+pub use lease::Lease;
 pub use local::registered_by_claims;
 pub use locks::LockArea;
 pub use registrations::look;
@@ -67,6 +70,7 @@ use crate::iscsi::engine::Identity;
 use crate::limits::CLAIM_EVENTS_KEPT;
 use crate::tasks;
 use doubt::Suspensions;
+use lease::Leases;
 use local::LocalNode;
 use space::Space;
 use task::{Attempt, Message, Task};
@@ -87,6 +91,7 @@ pub struct Claimed {
     status: watch::Receiver<Status>,
     steps: Arc<Mutex<Vec<Step>>>,
     heartbeat: watch::Receiver<Option<Instant>>,
+    leases: Arc<Leases>,
 }
 
 impl Claimed {
@@ -145,12 +150,13 @@ impl Claimed {
             early,
         );
         let steps = task.steps();
+        let leases = task.leases();
         tasks::spawn(task.run(inbox, notice, watch));
         let (confirmed, heartbeat) = watch::channel(None);
         if options.heartbeat {
-            tasks::spawn(heartbeat::run(lun.clone(), status.clone(), confirmed));
+            tasks::spawn(heartbeat::run(lun.clone(), status.clone(), confirmed, leases.clone()));
         }
-        Ok(Self { lun, cluster, shared, local, space, messages, events, status, steps, heartbeat })
+        Ok(Self { lun, cluster, shared, local, space, messages, events, status, steps, heartbeat, leases })
     }
 
     /// Claims the LUN and returns the epoch. Requests wait during the attempt.
@@ -175,7 +181,8 @@ impl Claimed {
     }
 
     /// Parks the claim: waits for outstanding requests, flushes, and leaves the LUN reserved for the next
-    /// owner. Requests submitted meanwhile wait, and fail once the claim is parked.
+    /// owner, though not before [`Claimed::predecessor_end`]. Requests submitted meanwhile wait, and fail
+    /// once the claim is parked.
     ///
     /// # Errors
     /// [`ClaimError::NotParked`] if the flush or the key change fails, and [`ClaimError::Lost`] if the claim

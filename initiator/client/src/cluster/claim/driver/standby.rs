@@ -5,13 +5,15 @@
 //! register changes PRGENERATION. The other standbys see the change and keep waiting, so the target does not
 //! have to persist their registrations.
 
-use std::time::{Duration, Instant};
+use std::pin::pin;
+use std::time::Duration;
 
 use lunkeep_common::claim_format::KeyFlags;
 use lunkeep_common::scsi::persistent::{Key, ReadReservation, ReservationType};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::detector::FailureDetector;
+use super::lease::Silence;
 use super::task::Attempt;
 use super::{ClaimError, Claimed};
 use crate::cluster::claim::{ClaimKey, EvictionProof, Evidence, Failure, KeyKind};
@@ -48,6 +50,14 @@ pub enum StandbyEvent {
     },
 }
 
+/// What a standby has seen of one owner's heartbeats.
+struct Watch {
+    owner: Key,
+    detector: FailureDetector,
+    silence: Silence,
+    is_dead: bool,
+}
+
 impl Claimed {
     /// The default timeout for [`Claimed::stand_by`].
     pub const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +70,8 @@ impl Claimed {
     /// [`ClaimOptions::heartbeat`](super::ClaimOptions::heartbeat) is fenced when it has been silent for
     /// `timeout`, or for 2 s longer if it may be reconnecting to the target. A random delay of up to a
     /// quarter of `timeout`, at most 500 ms, keeps standbys from contending. Any other holder is waited for.
-    /// Set the option on the standby too, so that it can be replaced in turn.
+    /// Set the option on the standby too, so that it can be replaced in turn. Call [`Claimed::ready`] before
+    /// acting as the owner.
     ///
     /// If the future is dropped, an attempt that has begun continues and may succeed; see
     /// [`Claimed::status`].
@@ -79,22 +90,38 @@ impl Claimed {
     pub async fn stand_by_with(
         &self,
         timeout: Duration,
+        report: impl FnMut(StandbyEvent),
+    ) -> Result<u32, ClaimError> {
+        self.stand_by_after(std::future::ready(()), timeout, report).await
+    }
+
+    /// As [`Claimed::stand_by_with`], but until `turn` completes, it only watches the owner's heartbeats.
+    pub(crate) async fn stand_by_after(
+        &self,
+        turn: impl Future<Output = ()>,
+        timeout: Duration,
         mut report: impl FnMut(StandbyEvent),
     ) -> Result<u32, ClaimError> {
         let timeout = timeout.max(Self::STANDBY_TIMEOUT_MIN);
+        let mut turn = pin!(turn);
+        let mut watch = None;
+        while tokio::time::timeout(interval(watch.as_ref()), &mut turn).await.is_err() {
+            watch = self.sample(watch, timeout).await;
+        }
         let (mut dead, mut reported, mut failures) = (None, None, 0);
         // Let another standby go first if it has already registered its key. Do so only once until the
         // reservation holder changes, because that standby may have died after registering.
         let mut defers = true;
         loop {
-            let departure = dead.take().map(|owner| {
+            let (owner, silence) = dead.take().unzip();
+            let departure = owner.map(|owner| {
                 report(StandbyEvent::TakingOver { owner });
                 EvictionProof::new(
                     owner,
                     Evidence::Cluster { reason: format!("no heartbeat for {timeout:?}") },
                 )
             });
-            let attempt = self.attempt(Attempt { departure, layout: None, defers }).await;
+            let attempt = self.attempt(Attempt { departure, layout: None, defers, silence }).await;
             let (holder, owner) = match attempt {
                 Err(ClaimError::Failed(Failure::Busy { holder })) => {
                     (holder, holder.filter(|&key| self.may_replace(key)))
@@ -119,7 +146,9 @@ impl Claimed {
                 report(waiting);
             }
             match owner {
-                Some(owner) => dead = self.wait_for_heartbeat_loss(owner, timeout).await.then_some(owner),
+                Some(owner) => {
+                    dead = Some(owner).zip(self.wait_for_heartbeat_loss(owner, watch.take(), timeout).await);
+                }
                 None => sleep(RETRY).await,
             }
             if dead.is_none() {
@@ -133,24 +162,44 @@ impl Claimed {
         KeyFlags::of(key).heartbeat && ClaimKey::of(key).is_some_and(|claim| claim.cluster == self.cluster)
     }
 
-    /// Returns true once the heartbeats of `owner` stop. Returns false if `owner` no longer holds the
+    /// Returns once the heartbeats of `owner` have stopped. Returns `None` if `owner` no longer holds the
     /// reservation, or if a poll fails, since the target may then have restarted.
-    async fn wait_for_heartbeat_loss(&self, owner: Key, limit: Duration) -> bool {
-        use ReservationType::{ExclusiveAccess, WriteExclusive};
-        let mut detector = FailureDetector::new(limit.saturating_add(random_delay(limit)));
-        loop {
-            sleep(detector.interval()).await;
-            let Some(read) = self.poll().await else { return false };
-            // Ignore other reservation types: exclusive claims never use them, so the holder is other
-            // software.
-            let held = read.held.filter(|held| matches!(held.kind, ExclusiveAccess | WriteExclusive));
-            if held.is_none_or(|held| held.key != owner) {
-                return false;
-            }
-            if detector.sample(read.generation, Instant::now()) {
-                return true;
-            }
+    async fn wait_for_heartbeat_loss(
+        &self,
+        owner: Key,
+        mut watch: Option<Watch>,
+        limit: Duration,
+    ) -> Option<Silence> {
+        if watch.is_none() {
+            sleep(interval(None)).await;
         }
+        loop {
+            let current = self.sample(watch, limit).await.filter(|watch| watch.owner == owner)?;
+            if current.is_dead {
+                return Some(current.silence);
+            }
+            sleep(current.detector.interval()).await;
+            watch = Some(current);
+        }
+    }
+
+    /// Polls the reservation, and continues `watch` if the holder is the same. Returns `None` if the poll fails
+    /// or the LUN has no exclusive owner.
+    async fn sample(&self, watch: Option<Watch>, limit: Duration) -> Option<Watch> {
+        use ReservationType::{ExclusiveAccess, WriteExclusive};
+        let ReadReservation { generation, held } = self.poll().await?;
+        // Ignore other reservation types: exclusive claims never use them, so the holder is other software.
+        let owner = held.filter(|held| matches!(held.kind, ExclusiveAccess | WriteExclusive))?.key;
+        let silence = Silence { generation, since: Instant::now() };
+        let mut watch = watch.filter(|watch| watch.owner == owner).unwrap_or_else(|| {
+            let detector = FailureDetector::new(limit.saturating_add(random_delay(limit)));
+            Watch { owner, detector, silence, is_dead: false }
+        });
+        if watch.silence.generation != generation {
+            watch.silence = silence;
+        }
+        watch.is_dead = watch.detector.sample(generation, silence.since.into_std());
+        Some(watch)
     }
 
     /// If the LUN is unreserved or its owner has given it up, sleeps for random periods until one passes
@@ -174,6 +223,11 @@ impl Claimed {
     async fn poll(&self) -> Option<ReadReservation> {
         timeout(POLL_TIMEOUT, self.lun().run(&PersistentReadReservation)).await.ok()?.ok()
     }
+}
+
+/// The pause before the next poll.
+fn interval(watch: Option<&Watch>) -> Duration {
+    watch.map_or(RETRY, |watch| watch.detector.interval())
 }
 
 /// A random backoff. It is zero if `getrandom` fails, which only makes contention more likely.

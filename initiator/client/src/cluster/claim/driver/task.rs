@@ -10,17 +10,19 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use super::config::{ClaimError, ClaimOptions, Status, Step};
 use super::doubt::{SuspendCause, Suspension, Suspensions};
 use super::execute::Run;
+use super::lease::{Leases, Silence};
 use super::metadata::Metadata;
 use super::space::Space;
 use crate::block::delivery::ClaimKind;
 use crate::block::{BlockDevice as _, Cause, Event as DeviceEvent, Lun, Roaming};
 use crate::cluster::claim::{
-    Answer, CommandId, DiskLayout, Event, EvictionProof, Failure, Layout, Machine, Phase, Successor,
+    Answer, Command, CommandId, DiskLayout, Event, EvictionProof, Failure, Layout, Machine, Phase,
+    Registrations, Successor,
 };
 use crate::iscsi::engine::close_and_drain;
 
@@ -34,6 +36,8 @@ pub(super) struct Attempt {
     pub(super) layout: Option<DiskLayout>,
     /// See [`Machine::defer_to_contenders`].
     pub(super) defers: bool,
+    /// What a standby has seen of the owner in `departure`.
+    pub(super) silence: Option<Silence>,
 }
 
 /// A message from a handle to the task.
@@ -52,6 +56,7 @@ pub(super) struct Task {
     paths: Roaming,
     options: ClaimOptions,
     metadata: Arc<Metadata>,
+    leases: Arc<Leases>,
     space: watch::Sender<Space>,
     suspensions: Suspensions,
     /// The sequence number of the latest I/O suspension that the state machine has seen.
@@ -59,7 +64,9 @@ pub(super) struct Task {
     events: broadcast::Sender<Event>,
     status: watch::Sender<Status>,
     /// The command in flight.
-    running: Slot<(CommandId, Option<Answer>)>,
+    running: Slot<(CommandId, Command, Option<Answer>)>,
+    /// What PRGENERATION must be in the answer to the command in flight, if the old owner stayed silent.
+    expected_generation: Option<u32>,
     /// The purpose and start time of the command in flight.
     began: (&'static str, Instant),
     steps: Arc<Mutex<Vec<Step>>>,
@@ -94,6 +101,7 @@ impl Task {
             machine,
             paths,
             metadata: Arc::new(Metadata::new(lun.clone())),
+            leases: Arc::new(Leases::new(options.lease_timeout)),
             lun,
             options,
             space,
@@ -102,6 +110,7 @@ impl Task {
             events,
             status,
             running: None,
+            expected_generation: None,
             began: ("", Instant::now()),
             steps: Arc::default(),
             renewed: false,
@@ -119,6 +128,10 @@ impl Task {
         self.steps.clone()
     }
 
+    pub(super) fn leases(&self) -> Arc<Leases> {
+        self.leases.clone()
+    }
+
     pub(super) async fn run(
         mut self,
         mut inbox: mpsc::Receiver<Message>,
@@ -134,6 +147,7 @@ impl Task {
             () = self.live(&mut inbox, notice, watch) => {}
             () = prefers => {}
         }
+        self.leases.revoke();
         drop(self);
         close_and_drain(&mut inbox).await;
     }
@@ -145,6 +159,8 @@ impl Task {
         watch: Duration,
     ) {
         let mut device = self.lun.events();
+        let renewal = self.options.lease_timeout.filter(|_| !self.options.heartbeat);
+        let watch = renewal.map_or(watch, |timeout| watch.min(timeout / 4));
         let mut watch = interval(watch.max(Duration::from_millis(1)));
         watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -152,25 +168,17 @@ impl Task {
             if self.running.is_none()
                 && let Some((id, command)) = self.machine.poll_command()
             {
-                self.began = (command.purpose(), Instant::now());
-                let run = Run {
-                    lun: self.lun.clone(),
-                    path: (self.paths.clone(), self.machine.target_port()),
-                    metadata: self.metadata.clone(),
-                    site: self.machine.record_site(),
-                    owned: self.machine.phase() == Phase::Owned,
-                    verifying: self.machine.phase() == Phase::Verifying && !self.machine.is_failing_over(),
-                };
-                self.running = Some(Box::pin(async move { (id, run.execute(&command).await) }));
+                self.start(id, command);
             }
             tokio::select! {
                 biased;
-                (id, answer) = next(&mut self.running) => {
+                (id, command, answer) = next(&mut self.running) => {
                     // Handle pending unit attentions before the command's result. Otherwise a unit attention
                     // from before the claim was granted could be mistaken for the loss of the new claim.
                     while let Ok(notice) = notice.try_recv() {
                         self.handle_suspension(notice);
                     }
+                    answer.iter().for_each(|answer| self.update_leases(&command, answer));
                     self.handle_result(id, answer);
                 }
                 Some(notice) = notice.recv() => self.handle_suspension(notice),
@@ -195,6 +203,51 @@ impl Task {
         }
     }
 
+    fn start(&mut self, id: CommandId, command: Command) {
+        self.began = (command.purpose(), Instant::now());
+        self.expected_generation = self.leases.expected_generation();
+        // The reset is the first command after winning the reservation.
+        if command == Command::LogicalUnitReset && self.machine.displaces() {
+            self.leases.displace();
+        }
+        let held_back =
+            Some(self.leases.predecessor_end()).filter(|end| command.parks() && *end > self.began.1);
+        let run = Run {
+            lun: self.lun.clone(),
+            path: (self.paths.clone(), self.machine.target_port()),
+            metadata: self.metadata.clone(),
+            site: self.machine.record_site(),
+            owned: self.machine.phase() == Phase::Owned,
+            verifying: self.machine.phase() == Phase::Verifying && !self.machine.is_failing_over(),
+        };
+        self.running = Some(Box::pin(async move {
+            if let Some(end) = held_back {
+                sleep_until(end).await;
+            }
+            let answer = run.execute(&command).await;
+            (id, command, answer)
+        }));
+    }
+
+    fn update_leases(&self, command: &Command, answer: &Answer) {
+        if self.machine.phase() != Phase::Claiming {
+            return;
+        }
+        match answer {
+            Answer::Good if command.changes_generation() => {
+                self.leases.count_change();
+                self.leases.renew(self.began.1);
+            }
+            // Before the reset, `displace` has not run and there is no wait to shorten.
+            Answer::Status(Registrations::Each(status))
+                if self.expected_generation == Some(status.generation) =>
+            {
+                self.leases.confirm_silence();
+            }
+            _ => {}
+        }
+    }
+
     fn handle_result(&mut self, id: CommandId, answer: Option<Answer>) {
         self.running = None;
         if self.machine.phase() == Phase::Claiming {
@@ -212,11 +265,17 @@ impl Task {
     }
 
     fn content_replaced(&mut self) {
-        if self.options.self_fences { self.machine.abandon() } else { self.machine.content_replaced() }
+        if matches!(self.machine.phase(), Phase::Owned | Phase::Verifying) {
+            self.leases.let_expire();
+        }
+        self.machine.content_replaced();
     }
 
     fn handle_suspension(&mut self, Suspension { number, what }: Suspension) {
         self.last_seen = number;
+        if matches!(what, SuspendCause::Disconnect | SuspendCause::Session) {
+            self.leases.session_changed();
+        }
         match what {
             SuspendCause::Disconnect => self.machine.disconnected(),
             // Report the new session to the state machine only after the command in flight has completed.
@@ -302,6 +361,7 @@ impl Task {
                         self.machine.defer_to_contenders();
                     }
                     self.steps.lock().clear();
+                    self.leases.begin_attempt(attempt.silence);
                     // Accept I/O requests during the claim attempt, but keep them queued until the claim is
                     // granted.
                     self.lun.resume_while(self.suspensions.io_gate(None, self.last_seen)).await;
@@ -358,12 +418,26 @@ impl Task {
                 Event::Drain | Event::StillOurs | Event::Fenced { .. } => {}
             }
             // Publish the status first, so that a caller woken by the event sees the matching status.
+            self.show_lease(&event);
             self.show();
             self.reply(&event);
             // There may be no subscribers.
             drop(self.events.send(event));
         }
         self.show();
+    }
+
+    fn show_lease(&self, event: &Event) {
+        // These events follow a read of the reservation, which is the latest command.
+        if matches!(event, Event::Owned { .. } | Event::Resumed | Event::StillOurs) && !self.options.heartbeat
+        {
+            self.leases.renew(self.began.1);
+        }
+        match event {
+            Event::Owned { .. } => self.leases.grant(),
+            Event::Lost(_) | Event::Parked { .. } => self.leases.revoke(),
+            _ => {}
+        }
     }
 
     fn show(&self) {

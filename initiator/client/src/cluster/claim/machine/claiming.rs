@@ -157,6 +157,7 @@ impl Machine {
         let key = self.key_of(kind, epoch);
         (self.key, self.epoch) = (Some(key), epoch);
         (self.attempt.taken, self.attempt.inherited, self.attempt.was_unreserved) = (None, None, false);
+        self.attempt.displaces = true;
         self.send(Step::Register, Command::ReplaceLost { key, kind: self.config.mode.kind() });
     }
 
@@ -292,6 +293,7 @@ impl Machine {
                 None => Failure::Busy { holder: Some(key) },
             });
         }
+        self.attempt.displaces |= known.is_none_or(|known| known.kind != KeyKind::Parked);
         match known {
             Some(known) => self.register(if known.kind == KeyKind::Shared { 0 } else { known.epoch }),
             // The holder's key is not from this cluster, so it contains no usable epoch. Read the last epoch
@@ -307,6 +309,7 @@ impl Machine {
             return self.withdraw(Failure::Busy { holder: None });
         }
         self.attempt.taken = Some(Key(0));
+        self.attempt.displaces |= !self.all_left(view);
         if held.admits_reads() {
             self.send(Step::ReadEpoch, Command::ReadRecord);
         } else {
@@ -392,6 +395,7 @@ impl Machine {
             view.holder_key().filter(|&key| self.may_take(view, key) || self.has_other_type(view))
         {
             self.attempt.taken = Some(key);
+            self.attempt.displaces |= !self.is_parked(key) && Some(key) != self.key;
             self.preempt(Step::Win, key);
         } else {
             self.withdraw(busy(view));

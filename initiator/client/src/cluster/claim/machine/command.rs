@@ -4,6 +4,7 @@ use lunkeep_common::scsi::Asc;
 use lunkeep_common::scsi::persistent::{Capabilities, Key, ReservationType, TransportId};
 
 use super::view::Registrations;
+use crate::cluster::keys::{ClaimKey, KeyKind};
 
 /// A command's sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -92,6 +93,24 @@ pub enum Command {
 }
 
 impl Command {
+    /// Whether success increments PRGENERATION (SPC-4 §6.15.2).
+    pub(crate) const fn changes_generation(&self) -> bool {
+        matches!(
+            self,
+            Self::RegisterAndIgnore { .. }
+                | Self::ChangeKey { .. }
+                | Self::PreemptAndAbort { .. }
+                | Self::Preempt { .. }
+                | Self::RegisterAndMove { .. }
+        )
+    }
+
+    /// Whether the command leaves a key that any node may take without waiting.
+    pub(crate) fn parks(&self) -> bool {
+        let (Self::ChangeKey { new, .. } | Self::RegisterAndMove { new, .. }) = self else { return false };
+        ClaimKey::of(*new).is_some_and(|key| key.kind == KeyKind::Parked)
+    }
+
     /// A one-word label for the step of a claim that the command belongs to.
     #[must_use]
     pub const fn purpose(&self) -> &'static str {

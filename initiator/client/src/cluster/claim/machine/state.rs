@@ -142,6 +142,8 @@ pub(super) struct Attempt {
     /// Set if registering alone may make this nexus a holder of the existing reservation. Contains the
     /// holder's key, left by an earlier run of this node, or zero for an all-registrants reservation.
     pub(super) inherited: Option<Key>,
+    /// See [`Machine::displaces`]. It stays set through retries, since a lost PREEMPT may have succeeded.
+    pub(super) displaces: bool,
     /// The LUN had no reservation when it was last inspected.
     pub(super) was_unreserved: bool,
     /// The last read of the registrations showed our key.
@@ -295,12 +297,9 @@ impl Machine {
         self.send(Step::Abandon, Command::ChangeKey { own, new: self.key_of(KeyKind::Parked, self.epoch) });
     }
 
-    /// Ends the claim without marking the LUN as free. The reservation key stays registered, as if the node
-    /// had died.
-    pub(crate) fn abandon(&mut self) {
-        if matches!(self.phase, Phase::Owned | Phase::Verifying) {
-            self.lose(Loss::ReservationGone);
-        }
+    /// Whether the attempt takes the LUN from a holder that has not parked it, whose lease may be running.
+    pub(crate) const fn displaces(&self) -> bool {
+        self.attempt.displaces
     }
 
     pub(crate) const fn is_shared(&self) -> bool {

@@ -3,6 +3,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::time::Duration;
 
 use lunkeep_common::scsi::persistent::Key;
 
@@ -75,6 +76,10 @@ impl LockSpace for LockLun {
                 other => other,
             }
         })
+    }
+
+    fn lease_timeout(&self) -> Duration {
+        self.data.lease_timeout()
     }
 
     fn ended(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::time::Duration;
 
 use bytes::Bytes;
 use lunkeep_common::scsi::persistent::Key;
@@ -38,6 +39,11 @@ pub trait LockSpace: Send + Sync + 'static {
 
     /// Resolves when the node's claim ends.
     fn ended(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
+
+    /// How long a fenced node may go on acting as a holder. Its locks are freed only after this time.
+    fn lease_timeout(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 impl LockSpace for Claimed {
@@ -85,6 +91,10 @@ impl LockSpace for Claimed {
             // An error means that the claim's task has exited, which also ends the claim.
             drop(status.wait_for(|status| matches!(status.phase, Phase::Idle | Phase::Lost)).await);
         })
+    }
+
+    fn lease_timeout(&self) -> Duration {
+        Self::lease_timeout(self)
     }
 }
 

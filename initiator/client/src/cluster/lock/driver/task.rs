@@ -67,6 +67,8 @@ pub(super) struct Task {
     users: BTreeMap<RequestId, User>,
     releasing: BTreeMap<RequestId, oneshot::Sender<()>>,
     proofs: BTreeMap<Key, EvictionProof>,
+    /// When the leases of the owners that the current recovery pass found dead have ended.
+    leases_end: Option<Instant>,
     leaving: Vec<oneshot::Sender<()>>,
     ended: bool,
 }
@@ -89,6 +91,7 @@ impl Task {
             users: BTreeMap::new(),
             releasing: BTreeMap::new(),
             proofs: BTreeMap::new(),
+            leases_end: None,
             leaving: Vec::new(),
             ended: false,
         }
@@ -170,6 +173,10 @@ impl Task {
 
     fn execute(&mut self, command: Command) -> Pin<Box<dyn Future<Output = Answer> + Send>> {
         let space = Arc::clone(&self.space);
+        // Only a recovery pass reads several blocks, as its first step.
+        if matches!(command, Command::Read { blocks: 2.., .. }) {
+            self.leases_end = None;
+        }
         match command {
             Command::Read { block, blocks } => Box::pin(async move {
                 let space = &space;
@@ -190,13 +197,18 @@ impl Task {
                 Some(departure) => Box::pin(async move { space.fence(departure).await }),
                 None => Box::pin(async { Answer::Failed("there is no proof of its eviction".into()) }),
             },
-            Command::Recover { victim, locks } => match &self.config.recover {
-                Some(recover) => {
-                    let done = recover(victim, locks);
-                    Box::pin(async move { done.await.map_or_else(Answer::Failed, |()| Answer::Good) })
-                }
-                None => Box::pin(async { Answer::Good }),
-            },
+            Command::Recover { victim, locks } => {
+                // The victim's key is gone, but another node may have fenced it only a moment ago.
+                let end = *self.leases_end.get_or_insert_with(|| Instant::now() + space.lease_timeout());
+                let recover = self.config.recover.clone();
+                Box::pin(async move {
+                    if end > Instant::now() {
+                        sleep_until(end).await;
+                    }
+                    let Some(recover) = recover else { return Answer::Good };
+                    recover(victim, locks).await.map_or_else(Answer::Failed, |()| Answer::Good)
+                })
+            }
         }
     }
 

@@ -1,0 +1,270 @@
+//! The lease: how long an owner may act as one without hearing from the target, and how long its successor
+//! waits for that time to pass. Fencing protects the disk; the lease protects everything else.
+//!
+//! * The owner counts from the moment that it *sent* a command which the target then confirmed. Every such
+//!   command was executed before the successor's PREEMPT, so a whole timeout after the PREEMPT is enough.
+//! * A standby may count from the last change of PRGENERATION instead, if the next changes were all its own.
+//!   An owner with heartbeats therefore renews its lease only by commands that change PRGENERATION.
+//! * A parked key tells the next node not to wait, so it is held back while any lease may be running.
+//!
+//! `tests/model/src/lease.rs` is the model.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use super::{ClaimError, Claimed};
+use crate::cluster::claim::Phase;
+
+/// Bounds the timeout, so that adding it to an instant cannot overflow.
+const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 30);
+
+/// How long this node can be sure that no successor has started. A lease that ends earlier compares as less.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lease {
+    /// The claim has not been granted, or has ended.
+    None,
+    /// The lease ends at this instant, which may have passed. It moves on whenever the target confirms the
+    /// claim.
+    Until(Instant),
+    /// The claim is held, and was opened without a [lease](super::ClaimOptions::lease_timeout).
+    Unlimited,
+}
+
+impl Lease {
+    /// The time that is left.
+    #[must_use]
+    pub fn remaining(self) -> Duration {
+        match self {
+            Self::None => Duration::ZERO,
+            Self::Until(end) => end.saturating_duration_since(Instant::now()),
+            Self::Unlimited => Duration::MAX,
+        }
+    }
+
+    /// Whether any time is left.
+    #[must_use]
+    pub fn is_valid(self) -> bool {
+        !self.remaining().is_zero()
+    }
+}
+
+/// A standby's observation that PRGENERATION has had this value since an instant.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Silence {
+    pub(super) generation: u32,
+    pub(super) since: Instant,
+}
+
+/// The lease of a claim and that of its predecessor, shared by the claim's task, heartbeats and handles.
+#[derive(Debug)]
+pub(super) struct Leases {
+    timeout: Option<Duration>,
+    own: watch::Sender<Lease>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The end of the own lease. It is tracked during an attempt too, and published from the grant on.
+    end: Instant,
+    /// The end of the leases that earlier attempts and claims have left running.
+    earlier_end: Instant,
+    /// The end of the lease that the latest attempt has displaced.
+    displaced_end: Instant,
+    /// The silence that led to the attempt, with PRGENERATION advanced by this node's own changes.
+    silence: Option<Silence>,
+    /// When the session last changed. A restart of the target can set PRGENERATION back.
+    session_since: Instant,
+}
+
+impl Leases {
+    pub(super) fn new(timeout: Option<Duration>) -> Self {
+        let now = Instant::now();
+        let state =
+            State { end: now, earlier_end: now, displaced_end: now, silence: None, session_since: now };
+        Self {
+            timeout: timeout.map(|timeout| timeout.min(TIMEOUT_MAX)),
+            own: watch::Sender::new(Lease::None),
+            state: Mutex::new(state),
+        }
+    }
+
+    /// Renews the own lease with a confirmed command. A tenth of the timeout is left as a margin for
+    /// suspending processes, and for clock drift.
+    pub(super) fn renew(&self, sent: Instant) {
+        let Some(timeout) = self.timeout else { return };
+        let mut state = self.state.lock();
+        state.end = state.end.max(sent + (timeout - timeout / 10));
+        let renewed = Lease::Until(state.end);
+        self.own.send_if_modified(|own| *own != Lease::None && std::mem::replace(own, renewed) != renewed);
+    }
+
+    pub(super) fn grant(&self) {
+        let state = self.state.lock();
+        self.own.send_replace(self.timeout.map_or(Lease::Unlimited, |_| Lease::Until(state.end)));
+    }
+
+    pub(super) fn revoke(&self) {
+        self.own.send_replace(Lease::None);
+    }
+
+    pub(super) fn begin_attempt(&self, silence: Option<Silence>) {
+        let mut state = self.state.lock();
+        state.earlier_end = state.earlier_end.max(state.displaced_end);
+        state.silence = silence;
+    }
+
+    pub(super) fn session_changed(&self) {
+        self.state.lock().session_since = Instant::now();
+    }
+
+    /// Records that a command of this node has incremented PRGENERATION.
+    pub(super) fn count_change(&self) {
+        if let Some(silence) = &mut self.state.lock().silence {
+            silence.generation = silence.generation.wrapping_add(1);
+        }
+    }
+
+    /// What PRGENERATION is by now if no other node has changed it. Call it before sending the read, or a
+    /// later heartbeat of this node could stand in for one of the old owner.
+    pub(super) fn expected_generation(&self) -> Option<u32> {
+        self.state.lock().silence.map(|silence| silence.generation)
+    }
+
+    /// Records that a holder which had not parked is fenced by now.
+    pub(super) fn displace(&self) {
+        self.state.lock().displaced_end = self.after(Instant::now());
+    }
+
+    /// Records that the displaced holder stayed silent until it was fenced.
+    pub(super) fn confirm_silence(&self) {
+        let mut state = self.state.lock();
+        if let Some(silence) = state.silence.filter(|silence| silence.since > state.session_since) {
+            state.displaced_end = state.displaced_end.min(self.after(silence.since));
+        }
+    }
+
+    /// Makes the next parking wait for the own lease, which must not be renewed any more.
+    pub(super) fn let_expire(&self) {
+        let mut state = self.state.lock();
+        state.earlier_end = state.earlier_end.max(self.after(Instant::now()));
+    }
+
+    pub(super) fn predecessor_end(&self) -> Instant {
+        let state = self.state.lock();
+        state.earlier_end.max(state.displaced_end)
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or_default()
+    }
+
+    fn after(&self, start: Instant) -> Instant {
+        start + self.timeout()
+    }
+}
+
+impl Claimed {
+    /// A receiver for this node's lease and its renewals.
+    #[must_use]
+    pub fn lease(&self) -> watch::Receiver<Lease> {
+        self.leases.own.subscribe()
+    }
+
+    /// Once the claim is granted: the instant at which the lease of the previous owner has surely ended. It
+    /// has passed if the LUN was free or parked.
+    #[must_use]
+    pub fn predecessor_end(&self) -> Instant {
+        self.leases.predecessor_end()
+    }
+
+    /// Waits until [`Claimed::predecessor_end`] has passed and this node's lease is valid. Call it between the
+    /// grant and anything that must not overlap with the previous owner. Cancel-safe.
+    ///
+    /// # Errors
+    /// [`ClaimError::Phase`] if the claim is not held, or ends meanwhile.
+    pub async fn ready(&self) -> Result<(), ClaimError> {
+        let mut renewals = self.lease();
+        let mut ends = self.lease();
+        let valid = async {
+            if self.predecessor_end() > Instant::now() {
+                sleep_until(self.predecessor_end()).await;
+            }
+            drop(renewals.wait_for(|lease| lease.is_valid()).await);
+        };
+        tokio::select! {
+            () = valid => Ok(()),
+            _ = ends.wait_for(|lease| *lease == Lease::None) => Err(ClaimError::Phase(Phase::Lost)),
+        }
+    }
+
+    /// How long a fenced node's lease can last. Zero without leases.
+    pub(crate) fn lease_timeout(&self) -> Duration {
+        self.leases.timeout()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn wait(leases: &Leases) -> Duration {
+        leases.predecessor_end().saturating_duration_since(Instant::now())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_counts_from_sending_and_only_while_the_claim_is_held() {
+        let leases = Leases::new(Some(TIMEOUT));
+        let left = || leases.own.borrow().remaining().as_secs();
+        let first = Instant::now();
+        advance(SECOND).await;
+        leases.renew(first);
+        assert_eq!(left(), 0);
+        leases.grant();
+        assert_eq!(left(), 8);
+        leases.renew(Instant::now());
+        leases.renew(first);
+        assert_eq!(left(), 9, "an overtaken answer shortens nothing");
+        leases.revoke();
+        leases.renew(Instant::now());
+        assert_eq!(*leases.own.borrow(), Lease::None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_counts_only_if_confirmed_within_one_session() {
+        for (confirmed, reconnects, expected) in [(true, false, 3), (false, false, 10), (true, true, 10)] {
+            let leases = Leases::new(Some(TIMEOUT));
+            advance(SECOND).await;
+            let silence = Silence { generation: u32::MAX, since: Instant::now() };
+            advance(7 * SECOND).await;
+            leases.begin_attempt(Some(silence));
+            leases.count_change();
+            assert_eq!(leases.expected_generation(), Some(0));
+            if reconnects {
+                leases.session_changed();
+            }
+            leases.displace();
+            if confirmed {
+                leases.confirm_silence();
+            }
+            assert_eq!(wait(&leases).as_secs(), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn later_attempt_still_waits_for_the_owner_that_a_failed_one_fenced() {
+        let leases = Leases::new(Some(TIMEOUT));
+        leases.displace();
+        advance(SECOND).await;
+        leases.begin_attempt(None);
+        assert_eq!(wait(&leases).as_secs(), 9);
+    }
+}
