@@ -60,6 +60,8 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
     if now() >= lease.suspend_at {
         return send(&mut writer, &Reply::Expired(lease)).await;
     }
+    // A program in the foreground stays in this group.
+    let shared_group = Process::myself().and_then(|own| own.stat()).map_err(io::Error::other)?.pgrp;
     let program = match spawn(program) {
         Ok(child) => Pid::from_child(&child),
         Err(error) => return send(&mut writer, &Reply::Failed(error.to_string())).await,
@@ -70,6 +72,7 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
     let (mut status, mut has_owner, mut warned) = (None, true, false);
     let mut suspension: Option<Suspension> = None;
     let mut reported = false;
+    let mut child_changed = false;
     loop {
         let has_children = tree::reap(|pid, how| {
             if pid == program && status.is_none() {
@@ -91,8 +94,8 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
         }
         match action {
             Some(Action::Suspend) => match &mut suspension {
-                Some(suspension) => suspension.enforce(),
-                None => suspension = Some(Suspension::begin()),
+                Some(suspension) => suspension.enforce(child_changed),
+                None => suspension = Some(Suspension::begin(shared_group)),
             },
             Some(Action::Terminate) => tree::terminate(program),
             Some(Action::Kill) => {
@@ -113,12 +116,13 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
         if let Some(lease) = expired {
             drop(send(&mut writer, &Reply::Expired(lease)).await);
         }
+        child_changed = false;
         tokio::select! {
             request = receive(&mut requests), if has_owner => {
                 has_owner = request.is_some();
                 schedule.request(now(), request.unwrap_or(Request::Kill));
             }
-            _ = exits.recv() => {}
+            _ = exits.recv() => child_changed = true,
             () = sleep(schedule.pause(now(), suspension.is_some())) => {}
         }
     }

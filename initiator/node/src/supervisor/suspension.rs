@@ -3,7 +3,8 @@
 //! Nothing here waits for a process. One that is blocked in the kernel has SIGSTOP pending, and stops before
 //! it runs another instruction of its own. Processes that this user may not signal keep running.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use procfs::process::Process;
 use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group};
@@ -16,26 +17,37 @@ const SCANS_MAX: usize = 16;
 /// The state of a suspended tree. Dropping it leaves the processes stopped.
 #[derive(Debug)]
 pub(super) struct Suspension {
+    /// The process group that the tree may share with other processes.
+    shared_group: i32,
+    checked: Instant,
     /// The processes that somebody else had stopped, for example with Ctrl-Z. `None` before the first scan.
     stopped_before: Option<Vec<Pid>>,
 }
 
 impl Suspension {
-    /// The longest pause between two calls of [`Suspension::enforce`].
+    /// The pause between two checks that the processes are still stopped.
     pub(super) const RECHECK: Duration = Duration::from_millis(100);
 
     /// Stops all descendants of this process.
-    pub(super) fn begin() -> Self {
-        let mut this = Self { stopped_before: None };
-        this.enforce();
+    pub(super) fn begin(shared_group: i32) -> Self {
+        let mut this = Self { shared_group, checked: Instant::now(), stopped_before: None };
+        this.stop_all();
         this
     }
 
     /// Stops every process that runs, because it was forked during a scan or somebody has continued it.
-    pub(super) fn enforce(&mut self) {
+    /// Unless a child has changed its state, it leaves a pause, in which the caller can catch up on renewals.
+    pub(super) fn enforce(&mut self, child_changed: bool) {
+        if child_changed || self.checked.elapsed() >= Self::RECHECK {
+            self.stop_all();
+            self.checked = Instant::now();
+        }
+    }
+
+    fn stop_all(&mut self) {
         let mut signalled = Vec::new();
         for _ in 0..SCANS_MAX {
-            let Ok(found) = tree::search(getpid(), &[]) else { return };
+            let Ok(found) = tree::descendants() else { return };
             let (stopped, running): (Vec<_>, Vec<_>) = found.iter().partition(|process| process.is_stopped);
             let stopped: Vec<Pid> = stopped.iter().map(|process| process.pid).collect();
             self.stopped_before.get_or_insert_with(|| stopped.clone()).retain(|pid| stopped.contains(pid));
@@ -46,9 +58,10 @@ impl Suspension {
             // Parents first, so that a shell does not see its job stop.
             new.iter().for_each(|process| stop(process));
             // A signal to a group also reaches members that fork and exit faster than /proc can be read.
-            let mut groups: Vec<_> = new.iter().filter_map(|process| process.own_group).collect();
-            groups.dedup();
-            for group in groups {
+            // Group 1 would address every process (kill(2)).
+            let groups: BTreeSet<_> = new.iter().map(|process| process.group).collect();
+            let groups = groups.into_iter().filter(|group| *group > 1 && *group != self.shared_group);
+            for group in groups.filter_map(Pid::from_raw) {
                 let _ = kill_process_group(group, Signal::STOP);
             }
             signalled.extend(new.iter().map(|process| process.pid));

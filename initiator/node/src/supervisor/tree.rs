@@ -1,12 +1,13 @@
 //! Finds, signals and reaps the descendants of a process.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io;
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use procfs::ProcError;
-use procfs::process::all_processes;
+use procfs::process::{Process, Stat, all_processes};
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
@@ -127,50 +128,56 @@ pub(super) fn below(root: Pid, spared: &[Pid]) -> io::Result<Vec<Pid>> {
 
 pub(super) struct Found {
     pub(super) pid: Pid,
-    group: i32,
-    /// The process group, if it has no live member outside the tree.
-    pub(super) own_group: Option<Pid>,
+    pub(super) group: i32,
     pub(super) is_stopped: bool,
     pub(super) has_threads: bool,
 }
 
-/// As [`below`], with details. Parents come before their children.
-pub(super) fn search(root: Pid, spared: &[Pid]) -> io::Result<Vec<Found>> {
-    let mut children: HashMap<i32, Vec<(Found, bool)>> = HashMap::new();
+/// The live descendants of this process, parents first. Unlike [`below`], this does not take longer on a host
+/// with many processes, but it can miss a process whose parent or sibling is just exiting.
+pub(super) fn descendants() -> io::Result<Vec<Found>> {
+    // The lists of children are optional (proc_tid_children(5)).
+    if !Path::new("/proc/thread-self/children").exists() {
+        return search(getpid(), &[]);
+    }
+    Ok(walk(getpid(), &[], |parent| {
+        let tasks = Process::new(parent).and_then(|parent| parent.tasks()).into_iter().flatten().flatten();
+        let children = tasks.filter_map(|task| task.children().ok()).flatten();
+        children.filter_map(|child| Process::new(child.cast_signed()).ok()?.stat().ok()).collect()
+    }))
+}
+
+fn search(root: Pid, spared: &[Pid]) -> io::Result<Vec<Found>> {
+    let mut children: HashMap<i32, Vec<Stat>> = HashMap::new();
     for process in all_processes().map_err(io::Error::other)? {
         let stat = match process.and_then(|process| process.stat()) {
             // Gone, or hidden from this user (`hidepid`, proc(5)).
             Err(ProcError::NotFound(_) | ProcError::PermissionDenied(_)) => continue,
             stat => stat.map_err(io::Error::other)?,
         };
-        let Some(pid) = Pid::from_raw(stat.pid) else { continue };
-        let process = Found {
-            pid,
-            group: stat.pgrp,
-            own_group: None,
-            is_stopped: stat.state == 'T',
-            has_threads: stat.num_threads > 1,
-        };
-        children.entry(stat.ppid).or_default().push((process, has_ended(stat.state, stat.num_threads)));
+        children.entry(stat.ppid).or_default().push(stat);
     }
+    Ok(walk(root, spared, |parent| children.remove(&parent).unwrap_or_default()))
+}
+
+fn walk(root: Pid, spared: &[Pid], mut children: impl FnMut(i32) -> Vec<Stat>) -> Vec<Found> {
     let mut found = Vec::new();
-    let mut parents = vec![root];
+    let mut parents = vec![root.as_raw_nonzero().get()];
     while let Some(parent) = parents.pop() {
-        let Some(family) = children.get_mut(&parent.as_raw_nonzero().get()) else { continue };
-        for (process, ended) in family.extract_if(.., |(process, _)| !spared.contains(&process.pid)) {
-            parents.push(process.pid);
-            if !ended {
-                found.push(process);
+        for stat in children(parent) {
+            let Some(pid) = Pid::from_raw(stat.pid).filter(|pid| !spared.contains(pid)) else { continue };
+            parents.push(stat.pid);
+            if !has_ended(stat.state, stat.num_threads) {
+                found.push(Found {
+                    pid,
+                    group: stat.pgrp,
+                    is_stopped: stat.state == 'T',
+                    has_threads: stat.num_threads > 1,
+                });
             }
         }
     }
-    let others = children.values().flatten().filter(|(_, ended)| !ended);
-    let shared: HashSet<i32> = others.map(|(process, _)| process.group).collect();
-    // Group 1 would address every process (kill(2)), and group 0 is one of another PID namespace.
-    for process in found.iter_mut().filter(|process| process.group > 1 && !shared.contains(&process.group)) {
-        process.own_group = Pid::from_raw(process.group);
-    }
-    Ok(found)
+    found
 }
 
 #[cfg(test)]

@@ -209,45 +209,41 @@ impl Claimed {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::advance;
-
     use super::*;
 
-    const TIMEOUT: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(1000);
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn wait(leases: &Leases) -> Duration {
-        leases.predecessor_end().saturating_duration_since(Instant::now())
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn lease_counts_from_sending_and_only_while_the_claim_is_held() {
+    #[test]
+    fn lease_counts_from_sending_and_only_while_the_claim_is_held() {
         let leases = Leases::new(Some(TIMEOUT));
-        let left = || leases.own.borrow().remaining().as_secs();
+        let own = || *leases.own.borrow();
         let first = Instant::now();
-        advance(SECOND).await;
         leases.renew(first);
-        assert_eq!(left(), 0);
+        assert_eq!(own(), Lease::None);
         leases.grant();
-        assert_eq!(left(), 8);
-        leases.renew(Instant::now());
+        assert_eq!(own(), Lease::Until(first + 900 * SECOND));
+        leases.renew(first + SECOND);
         leases.renew(first);
-        assert_eq!(left(), 9, "an overtaken answer shortens nothing");
+        assert_eq!(own(), Lease::Until(first + 901 * SECOND), "an overtaken answer shortens nothing");
         leases.revoke();
-        leases.renew(Instant::now());
-        assert_eq!(*leases.own.borrow(), Lease::None);
+        leases.renew(first + 2 * SECOND);
+        assert_eq!(own(), Lease::None);
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn silence_counts_only_if_confirmed_within_one_session() {
-        for (confirmed, reconnects, expected) in [(true, false, 3), (false, false, 10), (true, true, 10)] {
+    #[test]
+    fn silence_counts_only_if_confirmed_within_one_session() {
+        let later = || {
+            std::thread::sleep(Duration::from_millis(1));
+            Instant::now()
+        };
+        for (confirmed, reconnects) in [(true, false), (false, false), (true, true)] {
             let leases = Leases::new(Some(TIMEOUT));
-            advance(SECOND).await;
-            let silence = Silence { generation: u32::MAX, since: Instant::now() };
-            advance(7 * SECOND).await;
-            leases.begin_attempt(Some(silence));
+            let since = later();
+            leases.begin_attempt(Some(Silence { generation: u32::MAX, since }));
             leases.count_change();
             assert_eq!(leases.expected_generation(), Some(0));
+            let fenced = later();
             if reconnects {
                 leases.session_changed();
             }
@@ -255,16 +251,17 @@ mod tests {
             if confirmed {
                 leases.confirm_silence();
             }
-            assert_eq!(wait(&leases).as_secs(), expected);
+            assert!(leases.predecessor_end() >= since + TIMEOUT);
+            assert_eq!(leases.predecessor_end() < fenced + TIMEOUT, confirmed && !reconnects);
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn later_attempt_still_waits_for_the_owner_that_a_failed_one_fenced() {
+    #[test]
+    fn later_attempt_still_waits_for_the_owner_that_a_failed_one_fenced() {
         let leases = Leases::new(Some(TIMEOUT));
         leases.displace();
-        advance(SECOND).await;
+        let end = leases.predecessor_end();
         leases.begin_attempt(None);
-        assert_eq!(wait(&leases).as_secs(), 9);
+        assert_eq!(leases.predecessor_end(), end);
     }
 }
