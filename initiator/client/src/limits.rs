@@ -231,6 +231,9 @@ pub const RESOURCES_MAX: usize = 64;
 /// shorter time would be too close to the stalls of a heavily loaded machine.
 pub const SELF_FENCE_MIN: Duration = Duration::from_millis(500);
 
+/// Minimum lease of a group. A shorter one would expire between two renewals on a busy node.
+pub const GROUP_LEASE_MIN: Duration = TICK.saturating_mul(3);
+
 /// How long other nodes allow for a node's killed processes to exit, before assuming that they are gone.
 pub const FENCE_SLACK: Duration = Duration::from_millis(500);
 

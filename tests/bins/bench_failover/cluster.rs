@@ -20,6 +20,7 @@ use rustix::process::Signal;
 
 use super::network::{Network, TARGET};
 use super::now;
+use super::overlap::{Activity, Overlap};
 use super::records::{Answer, Answers, BLOCK_LEN, BLOCKS, Ledger};
 use super::timeline::{Fault, Outage, Steps, split};
 
@@ -34,12 +35,18 @@ const HEARTBEAT: u64 = 200_000;
 pub(crate) struct Timers {
     pub(crate) name: &'static str,
     config: &'static str,
+    allows_overlap: bool,
 }
 
-/// Both sets of timers are documented in docs/internals/membership.md.
-pub(crate) static TIMERS: [Timers; 2] = [
-    Timers { name: "default", config: "" },
-    Timers { name: "aggressive", config: "heartbeat = \"50ms\"\nmisses = 4\nself_fence = \"1s\"\n" },
+/// The timers are documented in docs/internals/membership.md.
+pub(crate) static TIMERS: [Timers; 3] = [
+    Timers { name: "default", config: "", allows_overlap: false },
+    Timers {
+        name: "aggressive",
+        config: "heartbeat = \"50ms\"\nmisses = 4\nself_fence = \"1s\"\n",
+        allows_overlap: false,
+    },
+    Timers { name: "allow_overlap", config: "", allows_overlap: true },
 ];
 
 /// The programs under test.
@@ -57,6 +64,8 @@ pub(crate) struct Cluster {
     folder: Folder,
     programs: Programs,
     answers: Answers,
+    activity: Activity,
+    allows_overlap: bool,
     ledger: Ledger,
     random: Random,
 }
@@ -77,12 +86,15 @@ impl Cluster {
         let records = folder.name("records");
         std::fs::create_dir(&records).expect("a folder for answers");
         let writer = std::env::current_exe().expect("the path of this program");
+        let activity = Activity::new(Path::new(&records));
         let config = format!(
             "cluster = \"failovers\"\nstate = \"state\"\n{}{}[[group]]\nname = \"data\"\nnodes = {NAMES:?}\nlun = [{{ url = {:?} }}]\n\
-             [[group.resource]]\nname = \"writer\"\nrun = [{writer:?}, \"--write\", {records:?}]\n",
+             allow_overlap = {}\n[[group.resource]]\nname = \"writer\"\nrun = [{writer:?}, \"--write\", {records:?}]\n{}",
             timers.config,
             nodes.collect::<String>(),
             target.url(0),
+            timers.allows_overlap,
+            activity.address_resource(),
         );
         folder.write_cluster("cluster.toml", config);
         let answers = Answers::new(Path::new(&records));
@@ -93,6 +105,8 @@ impl Cluster {
             folder,
             programs: programs.clone(),
             answers,
+            activity,
+            allows_overlap: timers.allows_overlap,
             ledger: Ledger::new(),
             random,
         };
@@ -109,16 +123,18 @@ impl Cluster {
 
     /// Injects `fault` into the LUN's owner, and repairs it once another node writes. Returns `None` if the
     /// resource group had already failed over for another reason.
-    pub(crate) fn fail(&mut self, fault: Fault) -> Option<Steps> {
+    pub(crate) fn fail(&mut self, fault: Fault) -> Option<(Steps, Overlap)> {
         let (owner, epoch) = self.settle();
         // Wait for `CLAIM_PAUSE`, because a node that has just lost a claim does not claim again during that
         // time.
         sleep(CLAIM_PAUSE + Duration::from_micros(self.random.below(HEARTBEAT)));
+        let (starts, duplicates) = self.activity.address_starts();
         let begun = now();
         match fault {
             Fault::Kill => self.nodes[owner].kill(),
             Fault::Freeze => self.nodes[owner].signal(Signal::STOP),
             Fault::Cut => self.network.cut(owner),
+            Fault::Split => self.network.split(owner, true),
             Fault::Move => self.hand_over(owner),
         }
         let acknowledged = |answer: &Answer| answer.error == 0;
@@ -126,6 +142,10 @@ impl Cluster {
             let next = Some(cluster.answers.newest()).filter(|next| *next > epoch)?;
             let first = cluster.answers.of(next, 0).into_iter().find(acknowledged)?;
             (first.at > begun).then_some((next, first.at))
+        });
+        let address = self.wait("another node has the address", |cluster| {
+            let (all, overlaps) = cluster.activity.address_starts();
+            (all > starts).then_some(overlaps > duplicates)
         });
         let others: Vec<_> =
             (0..NAMES.len()).filter(|node| *node != owner).map(|node| self.events(node)).collect();
@@ -137,7 +157,8 @@ impl Cluster {
                 return None;
             }
             assert!(records.iter().all(acknowledged), "a write failed in a planned move\n{}", self.story());
-            return steps(records[records.len() - 1].at, &old);
+            let overlap = self.check_overlap(epoch, next, address);
+            return Some((steps(records[records.len() - 1].at, &old)?, overlap));
         }
         let steps = steps(begun, &[]);
         sleep(Duration::from_micros(self.random.below(HEARTBEAT)));
@@ -145,6 +166,7 @@ impl Cluster {
             Fault::Kill => self.nodes[owner] = self.boot(owner),
             Fault::Freeze => self.nodes[owner].signal(Signal::CONT),
             Fault::Cut => self.network.mend(owner),
+            Fault::Split => self.network.split(owner, false),
             Fault::Move => {}
         }
         if fault != Fault::Kill {
@@ -155,7 +177,19 @@ impl Cluster {
                 cluster.events(owner).iter().any(released).then_some(())
             });
         }
-        steps
+        let overlap = self.check_overlap(epoch, next, address);
+        Some((steps?, overlap))
+    }
+
+    /// Judges the failover from epoch `old` to `new`, once the old owner has ended its resources.
+    fn check_overlap(&self, old: u32, new: u32, address: bool) -> Overlap {
+        let overlap = Overlap { writer: self.activity.writers_overlap(old, new), address };
+        assert!(
+            self.allows_overlap || overlap == Overlap::default(),
+            "{overlap:?} before epoch {new}\n{}",
+            self.story()
+        );
+        overlap
     }
 
     /// Asks a random node to move the group away from `owner`.

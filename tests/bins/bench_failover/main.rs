@@ -3,6 +3,7 @@
 
 mod cluster;
 mod network;
+mod overlap;
 mod plot;
 mod records;
 mod summary;
@@ -27,13 +28,15 @@ const HELP: &str = "\
 Usage: tests/bench-failover [--failovers N] [--parallel N] [--only FAULT]... [--json FILE] [--plot FILE.svg] [--help]
 
 Starts clusters of three nodes as real processes, each with a program that writes tagged records to a LUN all the time. The LUN's owner is
-killed (kill), paused (freeze), disconnected (cut) or asked to hand over (move), and another node takes over. After each failover the image
-is checked: every acknowledged record must be present, and no former owner may have overwritten a successor's record.
-Prints the duration of each step of the outage. Half of the clusters use the default timers, and half use aggressive timers.
+killed (kill), paused (freeze), disconnected (cut), disconnected from the other nodes only (split) or asked to hand over (move), and another
+node takes over. After each failover the image is checked: every acknowledged record must be present, and no former owner may have overwritten
+a successor's record. The old program's last output must precede the new one's first, and a floating address must never be on two nodes.
+Prints the duration of each step of the outage. A third of the clusters each use the default timers, aggressive timers, and the default
+timers with `allow_overlap`, whose overlaps are only counted.
 
-  --failovers N    total number of failovers (40)
+  --failovers N    total number of failovers (45)
   --parallel N     clusters at a time (1); use 1 for accurate times
-  --only FAULT     this fault alone: kill, freeze, cut or move; may be given several times
+  --only FAULT     this fault alone: kill, freeze, cut, split or move; may be given several times
   --json FILE      write each failover with its steps, in microseconds
   --plot FILE.svg  draw the outages
   --target-program FILE, --initiator-program FILE
@@ -103,7 +106,7 @@ fn parse(words: Vec<String>) -> Result<Arguments, String> {
     let beside = |name: &str| this.with_file_name(name).display().to_string();
     let programs = Programs { target: beside("lunkeep-target"), initiator: beside("lunkeep-initiator") };
     let mut arguments =
-        Arguments { failovers: 40, parallel: 1, faults: Vec::new(), json: None, plot: None, programs };
+        Arguments { failovers: 45, parallel: 1, faults: Vec::new(), json: None, plot: None, programs };
     let mut words = words.into_iter();
     while let Some(flag) = words.next() {
         let mut value = || words.next().ok_or(format!("{flag} needs a value"));
@@ -182,12 +185,12 @@ fn serve(
             faults = arguments.faults.clone();
         }
         let fault = faults.swap_remove(random.index(faults.len()));
-        let steps = cluster.fail(fault);
+        let outcome = cluster.fail(fault);
         let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
-        match steps {
-            Some(steps) => {
+        match outcome {
+            Some((steps, overlapped)) => {
                 done += 1;
-                summary.failovers.push(Failover { fault, timers, steps });
+                summary.failovers.push(Failover { fault, timers, steps, overlapped });
             }
             None => summary.spontaneous += 1,
         }

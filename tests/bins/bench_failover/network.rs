@@ -92,6 +92,14 @@ impl Network {
         self.switch.ip(&format!("link set node{node} nomaster"));
     }
 
+    /// Drops what a node sends to the other nodes, or with `false` ends that. It still reaches the target.
+    pub(crate) fn split(&self, node: usize, apart: bool) {
+        let verb = if apart { "add" } else { "delete" };
+        for other in (0..self.nodes.len()).filter(|other| *other != node) {
+            self.nodes[node].ip(&format!("route {verb} blackhole {}", Self::address(other)));
+        }
+    }
+
     /// Reconnects a node.
     pub(crate) fn mend(&self, node: usize) {
         self.switch.ip(&format!("link set node{node} master switch"));

@@ -6,13 +6,14 @@ use super::summary::{Failover, Summary, milliseconds, percentiles};
 use super::timeline::STEPS;
 
 /// One colour per step, distinguishable on both white and black.
-const COLOURS: [&str; STEPS.len()] = ["#8f979e", "#a779c9", "#4a90d9", "#dd6a4b", "#d9a032", "#4aa877"];
+const COLOURS: [&str; STEPS.len()] =
+    ["#8f979e", "#a779c9", "#4a90d9", "#dd6a4b", "#d9a032", "#5bb8c4", "#4aa877"];
 
 /// Number of intervals on an axis.
 const TICKS: u32 = 5;
 
 const WIDTH: u32 = 960;
-const TOP: u32 = 84;
+const TOP: u32 = 104;
 const ROW: u32 = 48;
 const PITCH: u32 = 60;
 /// Maximum number of failovers drawn per row.
@@ -35,7 +36,7 @@ const COLUMNS: [Column; 2] = [
         title: "nobody can write, ms",
         left: 130,
         width: 300,
-        scale: 1500,
+        scale: 2000,
         first: 0,
         of: Failover::total,
     },
@@ -43,7 +44,7 @@ const COLUMNS: [Column; 2] = [
         title: "the same, once it was noticed, ms",
         left: 550,
         width: 300,
-        scale: 100,
+        scale: 750,
         first: 1,
         of: Failover::warm,
     },

@@ -5,6 +5,7 @@ use std::fmt;
 use serde_json::{Value, json};
 
 use super::cluster::{TIMERS, Timers};
+use super::overlap::Overlap;
 use super::timeline::{Fault, STEPS, Steps};
 
 #[derive(Clone, Copy, Debug)]
@@ -12,6 +13,7 @@ pub(crate) struct Failover {
     pub(crate) fault: Fault,
     pub(crate) timers: &'static Timers,
     pub(crate) steps: Steps,
+    pub(crate) overlapped: Overlap,
 }
 
 impl Failover {
@@ -72,7 +74,8 @@ impl Summary {
             let steps =
                 STEPS.iter().zip(failover.steps).map(|((name, _), took)| ((*name).to_owned(), took.into()));
             let steps: serde_json::Map<String, Value> = steps.collect();
-            json!({ "fault": failover.fault.name(), "timers": failover.timers.name, "microseconds": steps })
+            json!({ "fault": failover.fault.name(), "timers": failover.timers.name, "microseconds": steps,
+                "writers_overlap": failover.overlapped.writer, "addresses_overlap": failover.overlapped.address })
         };
         let document = json!({
             "about": self.caption(),
@@ -94,11 +97,17 @@ impl fmt::Display for Summary {
                 self.spontaneous
             )?;
         }
-        write!(f, "\nMilliseconds, p50 / p99:\n\n| fault | timers | failovers | outage | once noticed |")?;
+        write!(
+            f,
+            "\nMilliseconds, p50 / p99:\n\n| fault | timers | failovers | writers, addresses overlap | outage | once noticed |"
+        )?;
         STEPS.iter().try_for_each(|(name, _)| write!(f, " {name} |"))?;
-        write!(f, "\n|---|---|--:|--:|--:|{}", "--:|".repeat(STEPS.len()))?;
+        write!(f, "\n|---|---|--:|--:|--:|--:|{}", "--:|".repeat(STEPS.len()))?;
         for (fault, timers, of) in self.kinds() {
             write!(f, "\n| {} | {} | {} |", fault.name(), timers.name, of.len())?;
+            let writers = of.iter().filter(|one| one.overlapped.writer).count();
+            let addresses = of.iter().filter(|one| one.overlapped.address).count();
+            write!(f, " {writers}, {addresses} |")?;
             let cell = |value: &dyn Fn(&Failover) -> u64| {
                 let [middle, most] = percentiles(of.iter().map(value)).map(milliseconds);
                 format!(" {middle} / {most} |")

@@ -12,30 +12,34 @@ pub(crate) enum Fault {
     Freeze,
     /// The owner's network link is disconnected until another node writes.
     Cut,
+    /// The owner reaches only the target until another node writes.
+    Split,
     /// No fault: an operator moves the group.
     Move,
 }
 
 impl Fault {
-    pub(crate) const ALL: [Self; 4] = [Self::Kill, Self::Freeze, Self::Cut, Self::Move];
+    pub(crate) const ALL: [Self; 5] = [Self::Kill, Self::Freeze, Self::Cut, Self::Split, Self::Move];
 
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill",
             Self::Freeze => "freeze",
             Self::Cut => "cut",
+            Self::Split => "split",
             Self::Move => "move",
         }
     }
 }
 
 /// The steps in order, as (name, description).
-pub(crate) const STEPS: [(&str, &str); 6] = [
+pub(crate) const STEPS: [(&str, &str); 7] = [
     ("detect", "silence is noticed"),
     ("release", "a move: stop, flush, leave"),
     ("arbitrate", "who takes over"),
     ("fence", "the claim, at the target"),
     ("record", "its epoch on the LUN"),
+    ("lease", "wait for the old owner's"),
     ("resources", "start, read, first write"),
 ];
 
@@ -74,19 +78,23 @@ pub(crate) fn split(
     let (_, took) = find(new, EventKind::ClaimTook, "")?;
     // Use the earliest failure detection on any node, because the new owner may have learned of the failure
     // from a peer. A planned move has no detection step, and a failure has no release step.
-    let silent =
-        others.iter().filter_map(|other| find(other, EventKind::Silent, name)).map(|(at, _)| at).min();
+    let noticed =
+        |other: &Vec<Entry>| [find(other, EventKind::Silent, name), find(other, EventKind::View, "")];
+    let silent = others.iter().flat_map(noticed).flatten().map(|(at, _)| at).min();
+    let starting = find(new, EventKind::Starting, "").map_or(claimed, |(at, _)| at);
     let silent = silent.unwrap_or(outage.from);
     let released = find(old, EventKind::Released, "").map_or(silent, |(at, _)| at).min(claiming);
     let record = microseconds(&took, "record").min(claimed.saturating_sub(claiming));
     // Events have millisecond resolution, so a step may appear to start before the previous one.
     let mut at = outage.from;
-    Some([silent, released, claiming, claimed.saturating_sub(record), claimed, outage.to].map(|end| {
-        let end = end.clamp(at, outage.to.max(at));
-        let step = end - at;
-        at = end;
-        step
-    }))
+    Some([silent, released, claiming, claimed.saturating_sub(record), claimed, starting, outage.to].map(
+        |end| {
+            let end = end.clamp(at, outage.to.max(at));
+            let step = end - at;
+            at = end;
+            step
+        },
+    ))
 }
 
 /// Parses the duration of `step` from the detail of a `claim_took` event.
@@ -111,11 +119,12 @@ mod tests {
             told(2003, EventKind::Claiming, ""),
             told(2013, EventKind::ClaimTook, "look 900 us, fence 4000 us, record 2500 us"),
             told(2013, EventKind::Claimed, "epoch 7"),
+            told(2015, EventKind::Starting, ""),
         ];
         let outage = Outage { from: 1_000_500, to: 2_020_000 };
         let others = [vec![], new.to_vec()];
         let steps = split(outage, "a", &[], &others, 7).unwrap();
-        assert_eq!(steps, [999_500, 0, 3000, 7500, 2500, 7000]);
+        assert_eq!(steps, [999_500, 0, 3000, 7500, 2500, 2000, 5000]);
         assert_eq!(steps.iter().sum::<u64>(), outage.to - outage.from);
         assert_eq!(split(outage, "a", &[], &others, 8), None, "somebody else's claim");
 

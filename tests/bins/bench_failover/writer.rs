@@ -14,6 +14,7 @@ use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::now;
+use super::overlap::Activity;
 use super::records::{Answer, Answers, BLOCK_LEN, BLOCKS, Tag};
 
 /// Records per batch.
@@ -33,6 +34,7 @@ fn variable(name: &str) -> io::Result<String> {
 async fn write(folder: &Path) -> io::Result<()> {
     let mut ends = signal(SignalKind::terminate())?;
     let epoch = variable("LUNKEEP_EPOCH")?.parse().map_err(io::Error::other)?;
+    Activity::new(folder).tick(epoch)?;
     let mut answers = OpenOptions::new().create(true).append(true).open(Answers::new(folder).file(epoch))?;
     let mut disk = Disk::connect(&variable("NBD_SOCKET")?).await?;
     let ring = disk.read(BLOCKS * BLOCK_LEN).await?;

@@ -157,13 +157,17 @@ fn target_host_crash_restarts_database_if_write_replay_is_off() {
 }
 
 #[test]
-fn partition_duplicates_ip_address_if_needs_quorum_is_unset() {
+fn partition_duplicates_ip_address_if_overlap_is_allowed() {
     if !full() {
         return skip("", "needs --full");
     }
     // Set a long `self_fence` timeout, so that the outcome does not depend on the machine's load.
-    let edit =
-        |config: String| format!("self_fence = \"30s\"\n{}", config.replace("needs_quorum = true", ""));
+    let edit = |config: String| {
+        format!(
+            "self_fence = \"30s\"\n{}",
+            config.replace("name = \"address\"", "name = \"address\"\nallow_overlap = true")
+        )
+    };
     let Some(mut rig) = Rig::start(edit) else { return };
     let owner = rig.settle();
     Fault::Partition.inject(&mut rig, owner);

@@ -160,7 +160,7 @@ fn failed_resource_stop_keeps_group_off_other_nodes() {
 
 #[test]
 fn cluster_invariants_hold_under_random_faults() {
-    let total = check_invariants("clusters", "3, 5 and 16 nodes", [9, 10_000], |seed| {
+    let total = check_invariants("clusters", "3, 5 and 16 nodes", [13, 10_000], |seed| {
         simulate(seed, Without::Nothing)
     });
     assert!(total["redirected"] > 0, "no group was redirected");
@@ -235,6 +235,10 @@ fn disabled_safeguards_cause_violations() {
     expect_violation(title, "takeover does not wait for the old owner's watchdog", "safety", |seed| {
         simulate(seed, Without::TakeoverWait)
     });
+    expect_violation(title, "no suspension on lease expiry", "lease", |seed| {
+        simulate(seed, Without::Suspension)
+    });
+    expect_violation(title, "no wait for the old lease", "lease", |seed| simulate(seed, Without::LeaseWait));
     expect_violation(title, "no membership check when joining a shared claim", "safety", |seed| {
         isolate_joining_node(seed, Without::MembershipCheck)
     });

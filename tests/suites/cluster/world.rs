@@ -9,10 +9,10 @@ use lunkeep_common::scsi::persistent::Key;
 use lunkeep_initiator::cluster::keys::{ClaimKey, KeyKind, NodeId};
 use lunkeep_initiator_node::node_daemon::outcome::{Exit, ResourceError};
 use lunkeep_initiator_node::node_daemon::policy::{
-    Action, Block, Cleaned, Consequence, DesiredState, Group, Held, Moment, Phase, Refusal, Report, Share,
+    Action, Block, Cleaned, Consequence, DesiredState, Group, Held, Lease, Phase, Refusal, Report, Share,
     Situation, Standing,
 };
-use lunkeep_initiator_node::node_daemon::settings::{self, ClusterSettings, Isolated};
+use lunkeep_initiator_node::node_daemon::settings::{self, ClusterSettings, Isolated, OnExpiry};
 use lunkeep_tests::random::Random;
 use lunkeep_tests::simulation::{MS, Simulation};
 
@@ -31,6 +31,10 @@ pub(crate) enum Without {
     Watchdog,
     /// A node takes over a group without waiting for the previous owner's watchdog to stop the group.
     TakeoverWait,
+    /// Nothing is suspended when the lease expires.
+    Suspension,
+    /// A successor takes every predecessor to have ended, and so does not wait for its lease.
+    LeaseWait,
     /// A node that joins a shared claim does not check that it is still in the majority.
     MembershipCheck,
     /// A node that cannot stop a resource does not mark the group as blocked, so other nodes may start the
@@ -81,8 +85,10 @@ struct Instance {
     running: BTreeSet<usize>,
     /// Incremented when the group is killed, which invalidates pending completions.
     generation: u32,
-    /// Lease expiry, by the node's clock.
-    lease: Moment,
+    /// By the node's clock.
+    lease: Option<Lease>,
+    /// The epoch that the watchdog reports as ended if the daemon dies.
+    farewell: Option<u32>,
     /// Resources that are starting. A stop cancels the start.
     starting: BTreeSet<usize>,
     /// A claim-lost notification is scheduled.
@@ -99,6 +105,7 @@ impl Instance {
     /// Kills all of the group's resources.
     fn kill(&mut self) {
         self.generation += 1;
+        self.farewell = None;
         self.running.clear();
         self.starting.clear();
     }
@@ -146,6 +153,8 @@ pub(crate) struct World {
     pub(crate) steps_per_failure: u64,
     /// The number of times that each group was claimed.
     pub(crate) claims: Vec<u32>,
+    /// See [`Situation::ended`].
+    ended: BTreeSet<(String, u32)>,
     without: Without,
 }
 
@@ -170,6 +179,7 @@ fn random_config(nodes: usize, groups: usize, random: &mut Random) -> String {
                 text += &if random.one_in(2) { format!("\"r{other}\",") } else { String::new() };
             }
             text += "]\n";
+            text += ["", "stop = \"x\"\n", "", "allow_overlap = true\n"][(number + resource) % 4];
         }
     }
     text
@@ -207,6 +217,7 @@ impl World {
             leftovers: BTreeMap::new(),
             steps_per_failure: 0,
             claims: vec![0; groups],
+            ended: BTreeSet::new(),
             without,
             spec,
         };
@@ -352,8 +363,13 @@ impl World {
             quorate,
             wishes: node.wishes.clone(),
             in_use: here.map(|(disk, _)| disk).collect(),
+            ended: self.ended.clone(),
             ..Situation::default()
         };
+        if self.without == Without::LeaseWait {
+            situation.ended =
+                (0..).zip(&self.luns).map(|(number, lun)| (format!("g{number}"), lun.epoch)).collect();
+        }
         let members = if quorate { view.clone() } else { [id].into() };
         for member in members {
             let heard = self.reports.get(&member).and_then(|reports| {
@@ -395,6 +411,7 @@ impl World {
                 self.check_invariants(id, group, &view);
             }
         }
+        (0..self.luns.len()).for_each(|group| self.check_lease(group));
         self.sim.at(STEP, Event::Tick);
     }
 
@@ -445,7 +462,8 @@ impl World {
                 Event::Completion { id, group: number, completion: Completion::Cleaned { abandon } },
             );
         }
-        instance.lease = group.lease();
+        instance.lease = Some(group.lease());
+        instance.farewell = group.sole_claim(now).or(instance.farewell);
         if group.overtakes(situation.wishes.place(&group.spec().name)) {
             let name = group.spec().name.clone();
             node.wishes.merge(&situation.wishes);
@@ -670,14 +688,43 @@ impl World {
     /// Models the watchdog, which acts only on lease expiry and on the daemon's death.
     fn run_watchdog(&mut self, id: NodeId, number: usize) {
         let instance = &mut self.nodes.get_mut(&id).unwrap().instances[number];
-        let over = self.sim.clock(host(id)) >= instance.lease || !self.sim.is_alive(host(id));
-        if over && !instance.running.is_empty() && self.without != Without::Watchdog {
+        let is_dead = !self.sim.is_alive(host(id));
+        let over = is_dead || instance.lease.is_some_and(|lease| self.sim.clock(host(id)) >= lease.kill_at);
+        if over
+            && !(instance.running.is_empty() && instance.starting.is_empty())
+            && self.without != Without::Watchdog
+        {
+            self.ended
+                .extend(instance.farewell.filter(|_| is_dead).map(|epoch| (format!("g{number}"), epoch)));
             instance.kill();
             self.sim.own(
                 host(id),
                 0,
                 Event::Completion { id, group: number, completion: Completion::Killed },
             );
+        }
+    }
+
+    /// Checks that no resource with a lease is active on two nodes.
+    fn check_lease(&mut self, number: usize) {
+        let group = &self.spec.groups[number];
+        let is_active = |id: NodeId, resource: usize| {
+            let instance = &self.nodes[&id].instances[number];
+            let is_valid = instance.lease.is_some_and(|lease| self.sim.clock(host(id)) < lease.suspend_at);
+            instance.running.contains(&resource)
+                && match group.resources[resource].on_expiry() {
+                    OnExpiry::Continue => false,
+                    OnExpiry::Suspend => is_valid || self.without == Without::Suspension,
+                    OnExpiry::Stop => true,
+                }
+        };
+        // The watchdog's own control expects another violation.
+        let is_checked = !group.is_shared() && self.without != Without::Watchdog;
+        let is_twice =
+            |resource: &usize| self.nodes.keys().filter(|id| is_active(**id, *resource)).count() > 1;
+        if let Some(resource) = (0..group.resources.len()).find(is_twice).filter(|_| is_checked) {
+            self.sim
+                .wrong(format!("lease: r{resource} of g{number} is active twice\n{}", self.state(number)));
         }
     }
 

@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 use super::agent::{Agent, Operation};
 use super::guard::{Guard, Guards, Listener, Record, Step, Stops};
 use super::outcome::ResourceError;
-use super::policy::{Cleaned, Consequence, Moment};
+use super::policy::{Cleaned, Consequence, Lease, Moment};
 use super::settings::{self, GroupSettings, Start};
 
 /// The directory that records how to stop each started resource, with one subdirectory per group.
@@ -99,7 +99,7 @@ impl Cleanup {
         let untried = left.into_iter().filter(|(_, record)| !stops.contains_key(&record.resource));
         let untried: Vec<PathBuf> = untried.map(|(path, _)| path).collect();
         if !untried.is_empty() {
-            let guard = Guard::start(&self.guards, &self.group, Moment::MAX, self.listener)?;
+            let guard = Guard::start(&self.guards, &self.group, Lease::until(Moment::MAX), self.listener)?;
             stops.extend(guard.adopt(untried).await);
         }
         spawn_blocking(move || conclude(&self.directory, stops, &self.abandon)).await?

@@ -7,6 +7,7 @@
 //! guard runners, storage ──events──────>┘                     └──> reports, status, event log
 //! ```
 
+mod farewell;
 mod helper;
 mod orders;
 mod reload;
@@ -20,7 +21,7 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::sync::{broadcast, watch};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use self::helper::Helper;
 use self::slot::{Slot, SlotFactory, names};
@@ -95,6 +96,7 @@ impl Daemon {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut idle_since = None;
         loop {
+            let next_start = self.slots.iter().filter_map(|slot| slot.group.next_start()).min();
             tokio::select! {
                 event = events.recv() => {
                     // Drain all pending membership events, so that `decide` runs only once for the batch.
@@ -125,6 +127,7 @@ impl Daemon {
                     self.journal.record_node(EventKind::NodeLeaves, "moving groups to other nodes first");
                 }
                 _ = tick.tick() => {}
+                () = sleep(next_start.unwrap_or_default().saturating_sub(now())), if next_start.is_some() => {}
             }
             self.decide();
             if self.standing == Standing::Leaving && self.slots.iter().all(|slot| slot.group.is_away()) {
@@ -202,8 +205,9 @@ impl Daemon {
     fn decide(&mut self) {
         self.collect_cleanups();
         self.follow_reload();
-        self.read_reports();
+        // Read the clock first: a view that was valid before a stall must not renew a lease after it.
         let now = now();
+        self.read_reports();
         let is_clean = self.is_clean(now);
         self.watchdog.iter_mut().for_each(|watchdog| watchdog.keep_alive(now, is_clean));
         // Allow heartbeats for only another `self_fence`. If this task hangs for that long, the guard
@@ -235,7 +239,7 @@ impl Daemon {
             // Renew the guard process's lease before executing any actions, because resources can start only
             // under a valid lease.
             if !group.is_away() {
-                runner.lease(group.lease());
+                runner.lease(now, group.lease());
                 runner.observe_claim(now, group.confirmed_at());
             }
             while let Some(notice) = group.poll_event() {
@@ -278,13 +282,13 @@ impl Daemon {
                 tasks::spawn(runner.end());
             }
         }
-        let voice = self.voice();
         for group in &overtaken {
-            self.wishes.set_place(group, Place::Anywhere, voice);
+            self.wishes.amend_place(group, Place::Anywhere, false);
         }
         if !overtaken.is_empty() {
             self.keeper.keep(&self.wishes, None);
         }
+        self.leave_farewells(now);
         self.publish_report(now);
         self.publish_status(now, situation);
         self.helper.serve(&self.slots);

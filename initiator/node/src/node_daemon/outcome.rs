@@ -15,6 +15,8 @@ pub enum Exit {
     Signal(i32),
     #[error("it could not be started: {0}")]
     NotStarted(String),
+    #[error("the lease expired before it could start")]
+    Expired,
     /// The guard has died, together with all its programs.
     #[error("its watchdog has exited")]
     Guard,

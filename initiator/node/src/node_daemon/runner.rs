@@ -21,10 +21,10 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::agent::{Agent, NOT_EXECUTABLE, NOT_FOUND, Operation};
 use super::cleanup::{self, Cleanup};
-use super::guard::{Guard, Guards, Listener, Record, Run, Stops};
+use super::guard::{Farewell, Guard, Guards, Listener, Record, Run, Stops};
 use super::outcome::{Exit, ResourceError};
-use super::policy::{Cleaned, CleanupRequest, Moment, can_block};
-use super::settings::{GroupSettings, ResourceSettings, Start};
+use super::policy::{Cleaned, CleanupRequest, Lease, Moment, can_block};
+use super::settings::{GroupSettings, OnExpiry, ResourceSettings, Start};
 use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_PAUSE, GUARD_REST, PAUSE_DETECTION_MAX, READY_PAUSE};
 use crate::tasks;
@@ -79,7 +79,9 @@ pub(crate) struct ResourceRunner {
     has_records: bool,
     cleaned: (UnboundedSender<Vec<Cleaned>>, UnboundedReceiver<Vec<Cleaned>>),
     io: watch::Sender<IoState>,
-    lease: Moment,
+    lease: Lease,
+    /// The epoch that the guard's farewell names.
+    farewell: Option<u32>,
     /// The earliest time at which `rest` may start another idle guard process.
     next_idle_guard_at: Moment,
     life: u32,
@@ -114,7 +116,8 @@ impl ResourceRunner {
             has_records: false,
             cleaned: mpsc::unbounded_channel(),
             io: watch::channel(IoState { confirmed: Some(Moment::MAX), resumed: Moment::ZERO }).0,
-            lease: Moment::ZERO,
+            lease: Lease::until(Moment::ZERO),
+            farewell: None,
             next_idle_guard_at: Moment::ZERO,
             life: 0,
             stops: HashMap::new(),
@@ -190,8 +193,9 @@ impl ResourceRunner {
     }
 
     /// Updates the I/O state that the resource tasks see. `confirmed` is when the target last confirmed the
-    /// claim, or `None` while I/O is paused.
+    /// claim, or `None` while I/O is paused. An expired lease counts as a pause.
     pub(super) fn observe_claim(&self, now: Moment, confirmed: Option<Moment>) {
+        let confirmed = confirmed.filter(|_| now < self.lease.suspend_at);
         self.io.send_if_modified(|io| {
             if io.confirmed.is_none() {
                 io.resumed = now;
@@ -201,22 +205,36 @@ impl ResourceRunner {
     }
 
     /// Extends the guard's lease.
-    pub(crate) fn lease(&mut self, until: Moment) {
-        self.lease = until;
+    pub(crate) fn lease(&mut self, now: Moment, lease: Lease) {
+        if now >= self.lease.suspend_at {
+            // The resources were suspended, perhaps during a stall of this process.
+            self.observe_claim(now, None);
+        }
+        self.lease = lease;
         if let Some(guard) = &self.guard {
-            guard.lease(until);
+            guard.lease(lease);
+        }
+    }
+
+    /// Gives the guard the farewell that `sign` makes for the claim `epoch`, unless it has it already.
+    pub(super) fn leave_farewell(&mut self, epoch: u32, sign: impl FnOnce() -> Option<Farewell>) {
+        if let Some(guard) = self.guard.as_ref().filter(|_| self.farewell != Some(epoch))
+            && let Some(farewell) = sign()
+        {
+            guard.leave_farewell(farewell);
+            self.farewell = Some(epoch);
         }
     }
 
     /// Keeps an idle guard process running while the group is not on this node. This speeds up failover,
     /// because starting a guard and moving it into its cgroup takes longer than claiming the LUNs.
     pub(crate) fn rest(&mut self, now: Moment) {
-        let until = now + GUARD_REST;
+        let lease = Lease::until(now + GUARD_REST);
         if self.guard.is_none() && now >= self.next_idle_guard_at {
-            (self.lease, self.next_idle_guard_at) = (until, now + GUARD_PAUSE);
+            (self.lease, self.next_idle_guard_at) = (lease, now + GUARD_PAUSE);
             self.prepare();
-        } else if self.guard.is_some() && self.lease < now + GUARD_REST / 2 {
-            self.lease(until);
+        } else if self.guard.is_some() && self.lease.kill_at < now + GUARD_REST / 2 {
+            self.lease(now, lease);
         }
     }
 
@@ -306,6 +324,7 @@ impl ResourceRunner {
         self.tasks.drain(..).for_each(|task| task.abort());
         self.stops.clear();
         self.has_records = false;
+        self.farewell = None;
         let ended = CancellationToken::new();
         let (guard, before) = (self.guard.take(), self.ended.replace(ended.clone()));
         let (done, cleaned) = (ended.clone(), self.cleaned.0.clone());
@@ -374,8 +393,11 @@ struct ResourceTask {
 impl ResourceTask {
     async fn run(mut self, id: usize, stop: CancellationToken, report: impl Fn(ResourceEvent) + Sync) {
         let failed = async {
-            if let Err(error) = self.start().await {
-                return error;
+            while let Err(error) = self.start().await {
+                // The guard holds the next attempt back until the lease is renewed.
+                if error != ResourceError::Ended(Exit::Expired) {
+                    return error;
+                }
             }
             self.has_started = true;
             report(ResourceEvent::Started(id));
@@ -539,10 +561,18 @@ impl ResourceTask {
 
     fn launch(&self, operation: Operation, words: &[String]) -> Run {
         let launch = self.spec.launch(operation, words, &self.environment);
-        let record = self.record.clone().filter(|_| matches!(operation, Operation::Run | Operation::Start));
+        let starts = matches!(operation, Operation::Run | Operation::Start);
+        let record = self.record.clone().filter(|_| starts);
+        let suspends = starts && self.spec.on_expiry() != OnExpiry::Continue;
         // Kill a command's leftover processes, except after `start`, whose background processes are the
         // resource itself.
-        self.guard.launch(operation.label(&self.spec.name), launch, operation != Operation::Start, record)
+        self.guard.launch(
+            operation.label(&self.spec.name),
+            launch,
+            operation != Operation::Start,
+            suspends,
+            record,
+        )
     }
 }
 

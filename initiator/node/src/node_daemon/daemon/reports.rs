@@ -1,14 +1,13 @@
 //! Reads the other nodes' reports, and publishes this node's report and status.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::Daemon;
 use super::slot::Slot;
 use crate::cluster::keys::NodeId;
-use crate::cluster::membership::PeerStatus;
 use crate::limits::REPORT_WAIT;
 use crate::node_daemon::journal::LOG_TARGET;
-use crate::node_daemon::policy::{EventKind, Moment, Report, Share, Situation, Standing};
+use crate::node_daemon::policy::{EventKind, Moment, Report, Share, Situation, Standing, marks, unshared};
 use crate::node_daemon::status::{Readiness, Status};
 
 impl Daemon {
@@ -23,6 +22,10 @@ impl Daemon {
                     let names: Vec<_> = view.members.keys().map(|node| self.cluster.name_of(*node)).collect();
                     self.journal
                         .record_node(EventKind::View, format!("{} ({})", view.epoch, names.join(", ")));
+                }
+                None if !snapshot.rivals.is_empty() => {
+                    self.journal
+                        .record_node(EventKind::NoView, "nodes with another configuration have quorum");
                 }
                 None => self.journal.record_node(EventKind::NoView, "too few nodes can reach each other"),
             }
@@ -58,6 +61,7 @@ impl Daemon {
             }
             self.reports.insert(node, (state, report));
         }
+        self.member.identities().set_marks(marks(&self.cluster, &self.wishes));
         let peers = &self.factory.context.peers;
         peers.set_former(self.wishes.former_origins());
         peers.learn(self.wishes.origins().map(|(node, origin)| (node, Some(origin))).collect());
@@ -70,14 +74,20 @@ impl Daemon {
             None => BTreeMap::new(),
         };
         let here = self.slots.iter().filter(|slot| !slot.group.is_away());
+        let (excluded, rivals) = {
+            let snapshot = self.snapshots.borrow();
+            (snapshot.excluded.clone(), snapshot.rivals.clone())
+        };
         let mut situation = Situation {
             in_use: here.flat_map(|slot| &slot.disks).copied().collect(),
             quorate: self.view.is_some(),
-            complete: true,
+            complete: rivals.is_empty(),
             members: [(self.me, self.report(now))].into(),
             wishes: self.wishes.clone(),
             departed: BTreeMap::new(),
-            excluded: self.excluded(),
+            excluded,
+            rivals,
+            ended: self.ended_claims(),
         };
         self.silent.retain(|node, _| members.contains_key(node));
         for (node, life) in members.into_iter().filter(|(node, _)| *node != self.me) {
@@ -95,22 +105,9 @@ impl Daemon {
         let others = self.reports.iter().filter(|(node, _)| !situation.members.contains_key(node));
         situation.departed =
             others.filter_map(|(node, (_, report))| Some((*node, report.clone()?))).collect();
+        let unshared = unshared(&self.cluster, &situation, self.me);
+        self.member.identities().set_unshared(unshared.map(|(coordinator, _)| coordinator).collect());
         situation
-    }
-
-    /// See [`Situation::excluded`].
-    fn excluded(&self) -> BTreeSet<NodeId> {
-        // Such a node may have a longer heartbeat interval than this one.
-        let limit = (self.cluster.heartbeat * self.cluster.misses).max(REPORT_WAIT);
-        let is_excluded =
-            |peer: &PeerStatus| peer.differs && peer.heard.iter().flatten().any(|age| *age < limit);
-        self.snapshots
-            .borrow()
-            .peers
-            .iter()
-            .filter(|(_, peer)| is_excluded(peer))
-            .map(|(node, _)| *node)
-            .collect()
     }
 
     fn report(&self, now: Moment) -> Report {
@@ -126,6 +123,7 @@ impl Daemon {
             cgroups: self.factory.guards.have_cgroups(),
             groups: shares.collect(),
             coordinators: self.checks.coordinators(),
+            coordinator_disks: self.member.identities().disks(),
             wishes: self.wishes.clone(),
         }
     }

@@ -119,7 +119,7 @@ impl Daemon {
             }
             StorageEvent::Refused(refusal) => group.refused(now, &refusal),
             StorageEvent::Suspended => group.suspended(),
-            StorageEvent::Confirmed => group.confirmed(now),
+            StorageEvent::Confirmed(sent) => group.confirmed(sent),
             StorageEvent::Lost(reason) => group.lost(now, &reason),
             StorageEvent::WritesLost(reason) => group.writes_lost(now, &reason),
             StorageEvent::Released(detail) => group.released(now, &detail),

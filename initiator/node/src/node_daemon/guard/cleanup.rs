@@ -134,8 +134,14 @@ async fn execute(record: &Record, operation: Operation, step: &Step) -> Result<E
     let (asks, asked) = mpsc::unbounded_channel();
     let (says, mut said) = mpsc::channel(4);
     let (output, mut lines) = mpsc::channel(GUARD_LINES_MAX);
-    drop(asks.send(GuardRequest::Run { run: 0, launch: step.launch.clone(), whole: true, record: None }));
-    tasks::spawn(runs::watch(0, spawn_blocking(subreaper::start), asked, says, output));
+    drop(asks.send(GuardRequest::Run {
+        run: 0,
+        launch: step.launch.clone(),
+        whole: true,
+        suspends: false,
+        record: None,
+    }));
+    tasks::spawn(runs::watch(0, spawn_blocking(subreaper::start), asked, None, says, output));
     let program = operation.label(&record.resource);
     let forwarded = tasks::spawn(async move {
         while let Some(Answer::Output(_, line)) = lines.recv().await {

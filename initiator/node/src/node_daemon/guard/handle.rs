@@ -17,12 +17,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::farewell::Farewell;
 use super::launch::Launch;
 use super::protocol::{Answer, GuardRequest, Report};
 use super::record::Record;
 use crate::limits::GUARD_GRACE;
 use crate::node_daemon::outcome::{Exit, ResourceError};
-use crate::node_daemon::policy::Moment;
+use crate::node_daemon::policy::{Lease, Moment};
 use crate::supervisor::cgroup::{Cgroup, Cgroups};
 use crate::supervisor::tree::{kill_all, kill_below};
 use crate::supervisor::{children, forward, own_program};
@@ -60,8 +61,6 @@ struct Shared {
     /// The guard and all its processes are dead.
     gone: watch::Sender<bool>,
 }
-
-impl Shared {}
 
 /// Tracks the daemon's guard processes, which are its only children. Clones share their state.
 #[derive(Clone)]
@@ -121,7 +120,7 @@ impl Guard {
     ///
     /// # Errors
     /// Fails if the cgroup, the socket or the process cannot be created.
-    pub(crate) fn start(guards: &Guards, group: &str, lease: Moment, listener: Listener) -> io::Result<Self> {
+    pub(crate) fn start(guards: &Guards, group: &str, lease: Lease, listener: Listener) -> io::Result<Self> {
         let cgroup = guards.cgroups.as_ref().map(|cgroups| cgroups.create(group)).transpose()?;
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
@@ -144,7 +143,7 @@ impl Guard {
             cgroup,
             runs: Mutex::default(),
             next: AtomicU32::new(0),
-            leased: watch::channel(lease).0,
+            leased: watch::channel(lease.kill_at).0,
             exiting: CancellationToken::new(),
             stops: Mutex::default(),
             gone: watch::channel(false).0,
@@ -156,9 +155,12 @@ impl Guard {
         Ok(guard)
     }
 
-    /// Allows the guard's programs to run until `until`.
-    pub(crate) fn lease(&self, until: Moment) {
-        self.ask(GuardRequest::Lease(until));
+    pub(crate) fn lease(&self, lease: Lease) {
+        self.ask(GuardRequest::Lease(lease));
+    }
+
+    pub(crate) fn leave_farewell(&self, farewell: Farewell) {
+        self.ask(GuardRequest::Farewell(farewell));
     }
 
     /// The expiry time of the last lease that the guard has acknowledged. If that time is long past, the
@@ -168,18 +170,19 @@ impl Guard {
     }
 
     /// Starts a program, whose output is labelled `name`. With `whole`, its remaining descendants are killed
-    /// when it exits. `record` is written to its path first.
+    /// when it exits. With `suspends`, it runs only under a valid lease. `record` is written to its path first.
     pub(crate) fn launch(
         &self,
         name: String,
         launch: Launch,
         whole: bool,
+        suspends: bool,
         record: Option<(PathBuf, Record)>,
     ) -> Run {
         let run = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let (state, follow) = watch::channel(State::Asked);
         self.shared.runs.lock().insert(run, Known { name, state });
-        self.ask(GuardRequest::Run { run, launch, whole, record: record.map(Box::new) });
+        self.ask(GuardRequest::Run { run, launch, whole, suspends, record: record.map(Box::new) });
         Run { guard: self.clone(), run, state: follow }
     }
 
@@ -191,7 +194,7 @@ impl Guard {
     /// Makes the guard kill its programs and stop the resources. An unresponsive guard is killed instead,
     /// and stops nothing.
     pub(crate) async fn end(self) -> Stops {
-        self.lease(Moment::ZERO);
+        self.lease(Lease { suspend_at: Moment::ZERO, kill_at: Moment::ZERO });
         if timeout(GUARD_GRACE, self.shared.exiting.cancelled()).await.is_err() {
             self.clone().kill().await;
         }

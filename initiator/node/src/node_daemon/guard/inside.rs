@@ -2,16 +2,18 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::net::{Shutdown, shutdown};
+use rustix::process::getppid;
 use rustix::thread::set_name;
 use tokio::io::{AsyncBufReadExt as _, AsyncWrite, BufReader};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 
+use super::farewell::Farewell;
 use super::protocol::{Answer, GuardRequest};
 use super::record::Record;
 use super::runs::{respond, watch};
@@ -38,6 +40,13 @@ struct Records {
     starting: BTreeMap<u32, PathBuf>,
 }
 
+impl Records {
+    /// Whether all records were removed by a successful stop, and not with their directory.
+    fn have_stopped(&self) -> bool {
+        self.all.keys().all(|path| !path.exists() && path.parent().is_some_and(Path::exists))
+    }
+}
+
 /// Runs a guard in `cgroup`. Standard input is the socket to its daemon. Returns when all its processes are
 /// dead and the resources are stopped.
 ///
@@ -46,13 +55,15 @@ struct Records {
 pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     // The guard is started as /proc/self/exe, and would otherwise be listed as `exe`.
     set_name(c"lunkeep-guard")?;
+    let daemon = getppid();
     let cgroup = cgroup.map(Cgroup::at);
     // Enter the cgroup before starting any children, so that they inherit it.
     cgroup.as_ref().map_or(Ok(()), Cgroup::enter)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     become_subreaper()?;
     let mut records = Records::default();
-    let result = runtime.block_on(guard(&mut records));
+    let mut farewell = None;
+    let result = runtime.block_on(guard(&mut records, &mut farewell));
     // Half-close the socket to tell the daemon that the guard is exiting and must not be interrupted. Unlike
     // sending a message, this cannot block.
     let _ = shutdown(io::stdin(), Shutdown::Write);
@@ -81,12 +92,15 @@ pub fn main(cgroup: Option<PathBuf>) -> io::Result<()> {
     cleanup::stop(&records.all);
     // Kill any `stop` command that has timed out, so that it cannot overlap the group's next start.
     kill_children();
+    if let Some(farewell) = farewell.filter(|_| records.have_stopped()) {
+        farewell.send_if_dead(daemon);
+    }
     result
 }
 
 /// Handles the daemon's requests, and returns when all programs must be killed. Never blocks on a disk or a
 /// process, so that an expired lease is detected on time.
-async fn guard(records: &mut Records) -> io::Result<()> {
+async fn guard(records: &mut Records, farewell: &mut Option<Farewell>) -> io::Result<()> {
     let (reader, writer) = tokio::io::split(standard_input()?);
     let _handlers = ignore_signals()?;
     let mut children = signal(SignalKind::child())?;
@@ -98,11 +112,14 @@ async fn guard(records: &mut Records) -> io::Result<()> {
     let mut subreapers = JoinSet::new();
     // Start the next supervisor process in advance, because it takes longer to start than most programs.
     let mut next = spawn_blocking(subreaper::start);
-    let mut lease = Moment::MAX;
+    let mut kill_at = Moment::MAX;
+    let suspend_at = tokio::sync::watch::Sender::new(Moment::MAX);
     loop {
         // Check before reading requests: a late renewal must not revive an expired lease.
-        let left = lease.saturating_sub(now());
+        let left = kill_at.saturating_sub(now());
         if left.is_zero() {
+            // The daemon is alive, and would have to wait for `send_if_dead`.
+            *farewell = None;
             return Ok(());
         }
         tokio::select! {
@@ -110,15 +127,17 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                 let Some(line) = ask? else { return Ok(()) };
                 let ask = serde_json::from_str(&line)?;
                 match ask {
-                    GuardRequest::Lease(until) => {
-                        lease = until;
-                        respond(&says, Answer::Leased(until))?;
+                    GuardRequest::Lease(lease) => {
+                        kill_at = lease.kill_at;
+                        suspend_at.send_replace(lease.suspend_at);
+                        respond(&says, Answer::Leased(kill_at))?;
                     }
+                    GuardRequest::Farewell(next) => *farewell = Some(next),
                     GuardRequest::Adopt(paths) => {
                         records.all.extend(paths.into_iter().map(|path| (path, None)));
                         return Ok(());
                     }
-                    GuardRequest::Run { run, whole, ref record, .. } => {
+                    GuardRequest::Run { run, whole, suspends, ref record, .. } => {
                         if let Some((path, copy)) = record.as_deref() {
                             records.all.insert(path.clone(), Some(copy.clone()));
                             records.starting.extend((!whole).then(|| (run, path.clone())));
@@ -127,7 +146,8 @@ async fn guard(records: &mut Records) -> io::Result<()> {
                         drop(asks.send(ask));
                         programs.insert(run, asks);
                         let subreaper = std::mem::replace(&mut next, spawn_blocking(subreaper::start));
-                        subreapers.spawn(tasks::boxed(watch(run, subreaper, asked, says.clone(), output.clone())));
+                        let lease = suspends.then(|| suspend_at.subscribe());
+                        subreapers.spawn(tasks::boxed(watch(run, subreaper, asked, lease, says.clone(), output.clone())));
                     }
                     // Forward the request to the program's task, unless the program has already exited.
                     GuardRequest::Terminate(run) | GuardRequest::Kill(run) => drop(programs.get(&run).map(|asks| asks.send(ask))),

@@ -1,5 +1,5 @@
-//! The guard: a watchdog process that starts the resources of one group, and kills and stops them when the daemon
-//! no longer renews its lease.
+//! The guard: a watchdog process that starts the resources of one group. When the daemon no longer renews its
+//! lease, the supervisors suspend the resources, and later the guard kills and stops them.
 //!
 //! ```text
 //! daemon ──Guard──(socket: protocol)──> guard process ──> a supervisor (warden) for each program ──> the program
@@ -15,6 +15,7 @@
 //! The order of resources is decided in `policy`. Processes that this user may not signal cannot be killed.
 
 mod cleanup;
+mod farewell;
 mod handle;
 mod inside;
 mod launch;
@@ -23,6 +24,7 @@ mod record;
 mod runs;
 mod subreaper;
 
+pub(crate) use farewell::Farewell;
 pub(crate) use handle::{Guard, Guards, Listener, Run, Stops};
 pub use inside::main;
 pub(crate) use launch::Launch;

@@ -4,16 +4,19 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use super::farewell::Farewell;
 use super::launch::Launch;
 use super::record::Record;
 use crate::node_daemon::outcome::{Exit, ResourceError};
-use crate::node_daemon::policy::Moment;
+use crate::node_daemon::policy::{Lease, Moment};
 
 /// A request from the daemon to the guard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum GuardRequest {
-    /// Allows resources to run until this time.
-    Lease(Moment),
+    /// Replaces the lease, which resumes suspended programs if it is valid.
+    Lease(Lease),
+    /// What to send if the daemon dies, once all resources have ended.
+    Farewell(Farewell),
     /// Start a program.
     Run {
         /// The number that identifies the program in later messages.
@@ -21,6 +24,8 @@ pub(super) enum GuardRequest {
         launch: Launch,
         /// Whether to kill the program's remaining descendants when it exits.
         whole: bool,
+        /// Whether its processes are suspended while the lease has expired.
+        suspends: bool,
         /// A stop record to write before the program starts. When the guard exits, it stops the resource
         /// unless the file has been removed.
         record: Option<Box<(PathBuf, Record)>>,
@@ -36,7 +41,7 @@ pub(super) enum GuardRequest {
 /// A message from the guard to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Answer {
-    /// Acknowledges a lease that lasts until this time.
+    /// Acknowledges a lease with this `kill_at`.
     Leased(Moment),
     /// A program has started.
     Began(u32),

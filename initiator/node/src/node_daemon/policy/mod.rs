@@ -17,6 +17,7 @@
 
 mod absent;
 mod action;
+mod coordinators;
 mod desired_state;
 mod detour;
 mod failures;
@@ -33,10 +34,11 @@ use std::time::Duration;
 
 pub(super) use absent::Absent;
 pub use action::Action;
+pub(super) use coordinators::{marks, unshared};
 pub use desired_state::{Block, DesiredState, Place, UpdateOrigin};
 use failures::Verdict;
 pub(super) use group::can_block;
-pub use group::{Cleaned, CleanupRequest, Consequence, Group, Refusal};
+pub use group::{Cleaned, CleanupRequest, Consequence, Group, Lease, Refusal};
 pub use notice::{EventKind, GroupEvent};
 pub use place::Situation;
 use place::{Placement, choose};

@@ -13,7 +13,7 @@ use crate::node_daemon::settings::GroupSettings;
 pub struct Situation {
     /// Whether this node has quorum.
     pub quorate: bool,
-    /// Every member's report has arrived or timed out.
+    /// Every member's report has arrived or timed out, and there are no `rivals`.
     pub complete: bool,
     /// The members' reports.
     pub members: BTreeMap<NodeId, Report>,
@@ -25,6 +25,10 @@ pub struct Situation {
     pub departed: BTreeMap<NodeId, Report>,
     /// The running nodes that cannot be members, because their nodes, votes, coordinators or timers differ.
     pub excluded: BTreeSet<NodeId>,
+    /// The running nodes that report a quorum of their own.
+    pub rivals: BTreeSet<NodeId>,
+    /// The claims, as group and epoch, whose daemon has died and whose guard has ended all resources.
+    pub ended: BTreeSet<(String, u32)>,
 }
 
 /// The result of the placement rule for one group.

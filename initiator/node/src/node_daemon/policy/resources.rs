@@ -44,27 +44,23 @@ struct Slot {
     is_outdated: bool,
 }
 
-/// Whether resources with `needs_quorum` may start, may only keep running, or must stop.
+/// Whether a resource may start, may only keep running, or must stop for the given reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Gate {
     Start,
     Keep,
-    Stop,
+    Stop(&'static str),
 }
 
 /// All resources of a group.
 #[derive(Clone, Debug)]
 pub(super) struct Resources {
     slots: Vec<Slot>,
-    /// The indices of the resources with `needs_quorum`.
-    pub(super) gated: Vec<usize>,
-    pub(super) gate: Gate,
 }
 
 impl Resources {
     pub(super) fn new(specs: &[ResourceSettings]) -> Self {
-        let gated = (0..specs.len()).filter(|index| specs[*index].needs_quorum).collect();
-        Self { slots: vec![Slot::default(); specs.len()], gated, gate: Gate::Keep }
+        Self { slots: vec![Slot::default(); specs.len()] }
     }
 
     /// Stops the resources for which `is_outdated` holds, and keeps them stopped.
@@ -120,6 +116,7 @@ impl Resources {
     pub(super) fn next(
         &mut self,
         specs: &[ResourceSettings],
+        gates: &[Gate],
         up: bool,
         sure: bool,
         now: Moment,
@@ -135,8 +132,8 @@ impl Resources {
                 spec.after.contains(&resource) && self.state(user) != ResourceState::Stopped
             };
             let free = !specs.iter().enumerate().any(needed);
-            let gate = if self.gated.contains(&resource) { self.gate } else { Gate::Start };
-            let wanted = up && supplied && gate != Gate::Stop;
+            let gate = *gates.get(resource)?;
+            let wanted = up && supplied && !matches!(gate, Gate::Stop(_));
             match slot.state {
                 ResourceState::Stopped if wanted && sure && gate == Gate::Start && now >= slot.not_before => {
                     Some((resource, ResourceState::Starting))

@@ -1,7 +1,8 @@
 //! Tests of placement, failure handling and the order of operators' commands.
 
 mod blocks;
-mod quorum;
+mod lease;
+mod rivals;
 mod simulation;
 
 use std::sync::Arc;

@@ -142,8 +142,9 @@ fn resource(resource: &ResourceSettings) -> String {
         user: _,
         directory: _,
         environment: _,
-        // `later_keys` adds this field to the checksum.
+        // `later_keys` adds these fields to the checksum.
         on_stop_failure: _,
+        allow_overlap: _,
         // Excluded from the checksum, because nodes may have different versions of an OCF agent.
         advertised: _,
     } = resource;
@@ -196,8 +197,14 @@ fn resource_options(resource: &ResourceSettings) -> Option<String> {
 
 /// Formats the settings that were added after release 0.1.1, omitting settings with default values.
 fn later_keys(group: &GroupSettings) -> Vec<String> {
-    let moving = group.resources.iter().filter(|resource| resource.on_stop_failure == StopFailure::Move);
-    moving.map(|resource| format!(" {}/{} on_stop_failure=move", group.name, resource.name)).collect()
+    let keys = |resource: &ResourceSettings| {
+        let keys = [
+            ("on_stop_failure=move", resource.on_stop_failure == StopFailure::Move),
+            ("allow_overlap", resource.allow_overlap),
+        ];
+        keys.map(|(key, is_set)| is_set.then(|| format!(" {}/{} {key}", group.name, resource.name)))
+    };
+    group.resources.iter().flat_map(keys).flatten().collect()
 }
 
 fn join<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
@@ -277,6 +284,8 @@ mod tests {
             ("device = false", "device = true", true),
             ("needs_quorum = true", "needs_quorum = true\non_stop_failure = \"move\"", true),
             ("needs_quorum = true", "needs_quorum = true\non_stop_failure = \"block\"", false),
+            ("needs_quorum = true", "needs_quorum = true\nallow_overlap = true", true),
+            ("needs_quorum = true", "needs_quorum = true\nallow_overlap = false", false),
             ("27415", "27416", false),
             ("27414", "27416", false),
         ] {

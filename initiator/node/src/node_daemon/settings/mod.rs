@@ -18,8 +18,8 @@ use std::path::Path;
 use lunkeep_common::config::{ConfigError, Problem, encoding};
 pub(crate) use model::StopFailure;
 pub use model::{
-    ClusterSettings, Failback, GroupSettings, Isolated, LunSettings, NodeSettings, PathLost, Portals,
-    ResourceSettings, Start,
+    ClusterSettings, Failback, GroupSettings, Isolated, LunSettings, NodeSettings, OnExpiry, PathLost,
+    Portals, ResourceSettings, Start,
 };
 pub(super) use resolve::devices::abort as device_abort;
 pub use resolve::tag_of;

@@ -11,9 +11,14 @@ use lunkeep_common::text::url::{self, Url};
 use lunkeep_common::text::{TargetAddress, shell};
 
 use crate::cluster::keys::NodeId;
-use crate::limits::AGENT_TIMEOUT_MIN;
+use crate::limits::{AGENT_TIMEOUT_MIN, GROUP_LEASE_MIN};
 use crate::node_daemon::agent::{Agent, Operation, Timeouts};
 use crate::node_daemon::guard::Launch;
+
+/// The name prefix of device resources. Configured names cannot contain a colon, so they never collide.
+pub(super) const DEVICE_PREFIX: &str = "device:";
+/// The OCF agents that only give access to storage, which the target fences.
+const STORAGE_AGENTS: [&str; 3] = ["/Filesystem", "/LVM", "/LVM-activate"];
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -57,6 +62,12 @@ impl ClusterSettings {
     /// The node's name, or `node N` if it is not configured.
     pub fn name_of(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| format!("node {node}"), |node| node.name.clone())
+    }
+
+    /// How long a group's processes run after the last renewal of its lease. It follows from the timers on
+    /// which all members agree, so a successor knows how long to wait.
+    pub fn lease(&self) -> Duration {
+        (self.heartbeat * self.misses / 2).max(GROUP_LEASE_MIN)
     }
 
     pub(crate) fn group(&self, name: &str) -> Option<&GroupSettings> {
@@ -199,6 +210,7 @@ pub struct ResourceSettings {
     /// Indices of its dependencies in [`GroupSettings::resources`], all lower than its own.
     pub after: Vec<usize>,
     pub(crate) needs_quorum: bool,
+    pub(crate) allow_overlap: bool,
     pub(crate) user: Option<String>,
     pub(crate) directory: Option<PathBuf>,
     /// The environment variables from the `env` key, plus the variables that an OCF agent expects.
@@ -222,7 +234,30 @@ pub(crate) enum StopFailure {
     Move,
 }
 
+/// What happens to a resource when its group's lease expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnExpiry {
+    /// Nothing: it only uses the LUNs, which the target fences.
+    Continue,
+    /// Its processes are suspended until the lease is renewed.
+    Suspend,
+    /// It is stopped, because it may act without a process, as an address does.
+    Stop,
+}
+
 impl ResourceSettings {
+    pub fn on_expiry(&self) -> OnExpiry {
+        let is_storage = self.name.starts_with(DEVICE_PREFIX)
+            || (self.agent == Agent::Ocf
+                && STORAGE_AGENTS.iter().any(|agent| self.program().ends_with(agent)));
+        match self.start {
+            _ if self.needs_quorum => OnExpiry::Stop,
+            _ if self.allow_overlap || is_storage => OnExpiry::Continue,
+            Start::Command(_) if self.stop.is_some() => OnExpiry::Stop,
+            Start::Command(_) | Start::Process(_) => OnExpiry::Suspend,
+        }
+    }
+
     /// A resource with plain commands and default settings.
     pub(crate) const fn new(name: String, start: Start) -> Self {
         Self {
@@ -233,6 +268,7 @@ impl ResourceSettings {
             monitor: None,
             after: Vec::new(),
             needs_quorum: false,
+            allow_overlap: false,
             user: None,
             directory: None,
             environment: Vec::new(),

@@ -49,7 +49,8 @@ pub(crate) struct File {
     pub(crate) heartbeat: Option<At<String>>,
     /// Missed heartbeats before a node is considered failed. Default: 5.
     pub(crate) misses: Option<At<u32>>,
-    /// Time without a lease after which resources are killed. Default: `3s`.
+    /// Time without a [lease](../concepts/clusters.md#the-lease) renewal after which suspended resources are
+    /// killed. Default: `3s`.
     pub(crate) self_fence: Option<At<String>>,
     /// How long a newly started node waits for preferred nodes to become eligible. Default: `5s`.
     pub(crate) join_wait: Option<At<String>>,
@@ -134,8 +135,10 @@ pub(crate) struct Group {
     /// When to return to a preferred node: `"immediate"`, or after it has been eligible for a duration.
     /// Default: `"never"`.
     pub(crate) failback: Option<At<String>>,
-    /// Action without quorum. `"run"` continues while the target confirms the claim. `"stop"` stops the
-    /// group, and the successor waits until that is certain.
+    /// Default of [the resources' key](#groupresource).
+    pub(crate) allow_overlap: Option<bool>,
+    /// Action without quorum. `"run"` continues while the target confirms the claim. `"stop"` kills the group
+    /// after `self_fence`, and the successor waits until that is certain.
     /// Default: `"run"`.
     pub(crate) isolated: Option<At<String>>,
     /// Resource or claim failures retried locally within `restart_window`; the next moves the group.
@@ -231,7 +234,10 @@ pub(crate) struct Resource {
     /// Resources that start before this one and stop after it.
     #[serde(default)]
     pub(crate) after: Vec<At<String>>,
-    /// Run only with quorum; see [floating addresses](../operating/clusters.md#floating-addresses).
+    /// Exempts a resource that only uses the LUNs from the [lease](../concepts/clusters.md#the-lease), so that it
+    /// fails over sooner. Default: the group's.
+    pub(crate) allow_overlap: Option<bool>,
+    /// Stops the resource without quorum, and when the lease expires.
     pub(crate) needs_quorum: Option<At<bool>>,
     /// Limit for `start`, or for the first successful `monitor` of a `run` process.
     /// Default: `1m`, or [the agent's](../operating/clusters.md#ocf-agents).

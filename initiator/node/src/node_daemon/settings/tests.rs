@@ -43,7 +43,8 @@ fn packaged_example_is_valid() {
         order,
         [("device:data", &[][..]), ("files", &[0]), ("postgresql", &[0, 1]), ("address", &[0])]
     );
-    assert!(database.resources[3].needs_quorum);
+    let kinds: Vec<_> = database.resources.iter().map(ResourceSettings::on_expiry).collect();
+    assert_eq!(kinds, [OnExpiry::Continue, OnExpiry::Continue, OnExpiry::Suspend, OnExpiry::Stop]);
     assert_eq!(cluster.metrics(beta).unwrap().to_string(), "10.0.0.2:9261");
     assert!(cluster.groups.iter().all(|group| group.path_lost == PathLost::Redirect));
 }
@@ -238,8 +239,27 @@ fn invalid_metrics_address_or_quorum_setting_is_rejected() {
         ("after = [\"files\"]", "after = [\"address\"]", "nothing may come after"),
         ("name = \"database\"", "name = \"database\"\nnodes_at_once = 2", "`needs_quorum` does not apply"),
     ] {
-        let error = parse("x", &read("cluster.toml").replace(from, to)).unwrap_err();
+        let text = read("cluster.toml") + "needs_quorum = true\n";
+        let error = parse("x", &text.replace(from, to)).unwrap_err();
         assert!(error.to_string().contains(message), "{to}: {error}");
+    }
+}
+
+#[test]
+fn resource_keys_override_the_groups_allow_overlap() {
+    for (keys, expected) in [
+        ("run = 'x'", OnExpiry::Continue),
+        ("run = 'x', stop = 'y', allow_overlap = false", OnExpiry::Suspend),
+        ("start = 'x', allow_overlap = false", OnExpiry::Suspend),
+        ("start = 'x', stop = 'y', allow_overlap = false", OnExpiry::Stop),
+        ("systemd = 'x.service', allow_overlap = false", OnExpiry::Stop),
+        ("run = 'x', needs_quorum = true", OnExpiry::Stop),
+    ] {
+        let text = format!(
+            "{NODES}\n[[group]]\nname = 'g'\nallow_overlap = true\nresource = [{{ name = 'r', {keys} }}]\n\
+             lun = [{{ url = 'iscsi://10.0.0.9/iqn.2026-11.org.example:t/0' }}]"
+        );
+        assert_eq!(parse("x", &text).unwrap().groups[0].resources[0].on_expiry(), expected, "{keys}");
     }
 }
 

@@ -13,7 +13,7 @@ use super::{Task, Unit};
 use crate::cluster::keys::{EvictionProof, Evidence, NodeId, Peers};
 use crate::cluster::membership::Secret;
 use crate::iscsi::engine::state::StateFolder;
-use crate::node_daemon::policy::Refusal;
+use crate::node_daemon::policy::{Moment, Refusal};
 use crate::node_daemon::relay::IncomingRequest;
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings, PathLost};
 use crate::tasks;
@@ -40,8 +40,8 @@ pub(crate) enum StorageEvent {
     Refused(Refusal),
     /// A claim is suspended.
     Suspended,
-    /// The target has confirmed all claims.
-    Confirmed,
+    /// The target has confirmed all claims, in answer to checks that were sent at this time or later.
+    Confirmed(Moment),
     /// A claim was lost.
     Lost(String),
     /// A LUN has lost unflushed writes, and all exports of the group have stopped.

@@ -83,6 +83,8 @@ pub(super) async fn open(
     let config =
         ClaimedConfig { watch, peers, ..ClaimedConfig::new(lun, context.cluster.tag, context.node, mode) };
     let mut options = ClaimOptions::default();
+    // A claim's lease lasts for nine tenths of this timeout.
+    options.lease_timeout = (!shared).then(|| context.cluster.lease() * 10 / 9);
     options.replay_buffer = context.cluster.replay_buffer;
     Claimed::open_with(config, options).await.map_err(|error| match error {
         ClaimError::Open(OpenError::Identity { .. }) => {

@@ -42,13 +42,15 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use handle::{Command, Storage, StorageContext, StorageEvent};
 pub(crate) use login::{LoginError, login_config};
 
+use super::policy::Moment;
 use super::relay::IncomingRequest;
 use super::settings::{LunSettings, Portals};
 use crate::block::io::is_restart;
 use crate::block::{BlockDevice, Event as DeviceEvent};
-use crate::cluster::claim::Event;
 use crate::cluster::claim::driver::Claimed;
+use crate::cluster::claim::{Event, Lease};
 use crate::cluster::lock::driver::Locks;
+use crate::cluster::membership::driver::now;
 use crate::cluster::redirect::driver::Redirected;
 use crate::cluster::redirect::{Action, Continued, Refusal, Route};
 use crate::limits::{OPEN_PAUSE, PARK_LIMIT};
@@ -74,6 +76,8 @@ struct Unit {
     /// The LUN has a session.
     up: bool,
     suspended: bool,
+    /// When the last check was sent that confirmed the claim.
+    confirmed: Moment,
     trouble: String,
     /// The result of the last [`check`].
     obstacle: Option<String>,
@@ -111,6 +115,7 @@ impl Unit {
             history: witnessed::WriteHistory::default(),
             up: false,
             suspended: false,
+            confirmed: Moment::ZERO,
             trouble,
             obstacle: None,
             listener: None,
@@ -148,6 +153,20 @@ impl Unit {
         self.restarted.elapsed()
     }
 
+    /// Updates `confirmed` from the claim's lease, which lasts for `duration`. The event that reports a
+    /// confirmation may have waited through a stall.
+    fn note_renewal(&mut self, duration: Duration) {
+        let now = now();
+        let sent = match self.claimed.as_ref().map(|claimed| *claimed.lease().borrow()) {
+            Some(Lease::Until(end)) => {
+                now.saturating_sub((tokio::time::Instant::now() + duration).duration_since(end))
+            }
+            Some(Lease::Unlimited) => now,
+            Some(Lease::None) | None => return,
+        };
+        self.confirmed = self.confirmed.max(sent);
+    }
+
     fn set_monitor(&mut self, monitor_task: Option<AbortHandle>) {
         if let Some(before) = std::mem::replace(&mut self.monitor_task, monitor_task) {
             before.abort();
@@ -175,8 +194,9 @@ enum UnitEvent {
     /// to preempt.
     Answered(Key, Result<(Continued, Arc<dyn BlockDevice>), Refusal>),
     Reclaimed(Key, Result<u32, Refusal>),
-    /// A periodic check of the direct path to the target is due. The helper node, if any, is responsive.
-    Look,
+    /// A periodic check of the direct path to the target is due. The helper node, if any, has answered a read
+    /// that was sent at this time.
+    Look(Option<Moment>),
     /// The helper node, which forwards this node's I/O, is unresponsive.
     Abandoned,
     /// The node whose I/O this node was forwarding has disconnected cleanly. The value is the redirection's
@@ -343,6 +363,7 @@ impl Task {
             }
             UnitEvent::Claim(Event::Resumed | Event::StillOurs) if direct || way == Route::Returning => {
                 unit.suspended = false;
+                unit.note_renewal(self.context.cluster.lease());
                 self.confirm();
             }
             UnitEvent::Claim(Event::Lost(loss)) if self.holds => {
@@ -377,7 +398,7 @@ impl Task {
                 self.report(StorageEvent::WritesLost(reason));
             }
             UnitEvent::WritesLost => {}
-            UnitEvent::Look => self.look(number),
+            UnitEvent::Look(answered) => self.look(number, answered),
             UnitEvent::Abandoned => self.abandoned(number),
             UnitEvent::Returned(loan) => self.returned(number, loan).await,
         }
@@ -387,7 +408,8 @@ impl Task {
     /// suspended.
     fn confirm(&self) {
         if self.holds && self.units.iter().all(|unit| !unit.suspended) {
-            self.report(StorageEvent::Confirmed);
+            let oldest = self.units.iter().map(|unit| unit.confirmed).min();
+            self.report(StorageEvent::Confirmed(oldest.unwrap_or_default()));
         }
     }
 }

@@ -12,8 +12,10 @@ use crate::block::{BlockDevice, Cause, Event as DeviceEvent, Io, IoError, Outcom
 use crate::cluster::claim::Phase;
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::keys::{ClaimKey, KeyKind, NodeId};
+use crate::cluster::membership::driver::now;
 use crate::cluster::redirect::{Action, Continued, Refusal, Route};
 use crate::limits::{HELP_PAUSE, HELP_SILENCE, PATH_LOOKS};
+use crate::node_daemon::policy::Moment;
 use crate::node_daemon::relay::{self, ProxyRequest};
 
 impl Task {
@@ -170,8 +172,9 @@ impl Task {
     }
 
     /// Switches back to the direct path once several consecutive checks have found it up, to avoid flapping.
-    pub(super) fn look(&mut self, number: usize) {
+    pub(super) fn look(&mut self, number: usize, answered: Option<Moment>) {
         let Some(unit) = self.units.get_mut(number) else { return };
+        unit.confirmed = unit.confirmed.max(answered.unwrap_or_default());
         unit.looks = if unit.claimed.as_ref().is_some_and(can_reclaim) { unit.looks + 1 } else { 0 };
         if let (PATH_LOOKS.., Some(device)) = (unit.looks, &unit.device) {
             device.path_is_back();
@@ -186,11 +189,15 @@ impl Task {
         let task = tokio::spawn(async move {
             loop {
                 sleep(HELP_PAUSE).await;
+                let sent = way.is_some().then(now);
                 let alive = match &way {
                     Some(way) => answers(&**way).await,
                     None => true,
                 };
-                drop(unit_events.send((number, if alive { UnitEvent::Look } else { UnitEvent::Abandoned })));
+                drop(
+                    unit_events
+                        .send((number, if alive { UnitEvent::Look(sent) } else { UnitEvent::Abandoned })),
+                );
                 if !alive {
                     return;
                 }

@@ -55,7 +55,8 @@ enum ParkError {
 impl Task {
     /// Exports each LUN on its own socket. Returns the environment variables for the resources.
     pub(super) fn serve(&mut self) -> Result<Vec<(String, String)>, ServeError> {
-        let mut environment = Vec::new();
+        let suffixes: Vec<_> = self.units.iter().map(|unit| unit.spec.variable()).collect();
+        let mut environment = vec![("LUNKEEP_LUNS".to_owned(), suffixes.join(" "))];
         (self.dying, self.end) = (false, CancellationToken::new());
         if !self.context.sockets.exists() {
             // Recreate the socket directory, which was removed after the daemon started.

@@ -9,10 +9,11 @@
 //! [`Member::vouch`] to stop the heartbeats if the application hangs.
 
 mod coordinators;
+mod identities;
 mod state_file;
 mod task;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{broadcast, watch};
 
 pub use self::coordinators::CoordinatorUnit;
+pub use self::identities::Identities;
 pub use self::state_file::{StateFile, StateFileError};
 use crate::cluster::keys::{EvictionProof, Membership, NodeId};
 use crate::cluster::membership::{
@@ -108,8 +110,15 @@ pub struct Snapshot {
     pub states: BTreeMap<NodeId, PeerState>,
     /// The link status of each peer. Updates to it do not wake watchers.
     pub peers: BTreeMap<NodeId, PeerStatus>,
+    /// See [`Machine::excluded`](super::Machine::excluded).
+    pub excluded: BTreeSet<NodeId>,
+    /// See [`Machine::rivals`](super::Machine::rivals).
+    pub rivals: BTreeSet<NodeId>,
     /// This node is leaving the cluster, and all connected peers have accepted a proposed view without it.
     pub left: bool,
+    /// The notes of dead peers; see [`Member::farewell`].
+    #[doc(hidden)]
+    pub farewells: Vec<Bytes>,
 }
 
 impl Snapshot {
@@ -134,7 +143,9 @@ struct Requests {
 #[derive(Clone, Debug)]
 pub struct Member {
     config: Config,
+    secret: Secret,
     incarnation: Incarnation,
+    identities: Identities,
     requests: Arc<watch::Sender<Requests>>,
     snapshots: watch::Receiver<Snapshot>,
 }
@@ -152,8 +163,13 @@ impl Member {
         let (snapshot, snapshots) = watch::channel(Snapshot::default());
         let (events, first) = broadcast::channel(MEMBER_EVENTS_KEPT);
         let of = config.config.clone();
-        let incarnation = task::start(config, request_rx, snapshot, events)?;
-        Ok((Self { config: of, incarnation, requests: Arc::new(requests), snapshots }, first))
+        let secret = config.secret.clone();
+        let identities = Identities::new(config.coordinators.len());
+        let incarnation = task::start(config, &identities, request_rx, snapshot, events)?;
+        Ok((
+            Self { config: of, secret, incarnation, identities, requests: Arc::new(requests), snapshots },
+            first,
+        ))
     }
 
     /// The incarnation number with which the node started. If the node had lost its state file, it joins the
@@ -161,6 +177,13 @@ impl Member {
     #[must_use]
     pub const fn incarnation(&self) -> Incarnation {
         self.incarnation
+    }
+
+    /// What the node knows about its coordinators. The node daemon adds what its peers report.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn identities(&self) -> &Identities {
+        &self.identities
     }
 
     /// Waits until the peers have had time to report another host with this node's ID. Call it before logging
@@ -208,6 +231,15 @@ impl Member {
             // Otherwise it reads the new deadline before the next heartbeat.
             before.is_some_and(|before| before <= now())
         });
+    }
+
+    /// Signs a datagram that makes the peers drop this node at once, and shows them `note`. Another process
+    /// may send it after this one has died. `None` without a view.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn farewell(&self, note: Bytes) -> Option<Bytes> {
+        let incarnation = *self.view()?.members.get(&self.config.node)?;
+        Some(self.config.farewell(&self.secret, incarnation, note))
     }
 
     /// Leaves the cluster. Returns when the peers have removed this node, or after twice the failure timeout.

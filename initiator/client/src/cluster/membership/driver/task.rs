@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::coordinators::Coordinators;
 use super::state_file::StateFile;
-use super::{MemberConfig, MemberError, Requests, Snapshot, now};
+use super::{Identities, MemberConfig, MemberError, Requests, Snapshot, now};
 use crate::cluster::keys::NodeId;
 use crate::cluster::membership::{Durable, Event, Incarnation, Machine, Verdict};
 use crate::limits::{
@@ -44,6 +44,7 @@ struct Task {
 /// Validates the configuration and starts the thread.
 pub(super) fn start(
     config: MemberConfig,
+    identities: &Identities,
     requests: watch::Receiver<Requests>,
     snapshot: watch::Sender<Snapshot>,
     events: broadcast::Sender<Event>,
@@ -66,7 +67,7 @@ pub(super) fn start(
     };
     let sockets: Vec<StdSocket> =
         addresses.get(&config.node).into_iter().flatten().map(bind).collect::<Result<_, _>>()?;
-    let coordinators = Coordinators::new(config.cluster, config.timing.limit(), units);
+    let coordinators = Coordinators::new(config.cluster, config.timing.limit(), units, identities);
     let retry_pause = config.timing.interval;
     let machine = Machine::new(config, secret, memory.before, now())?;
     let incarnation = machine.incarnation();
@@ -232,8 +233,8 @@ impl Task {
         }
     }
 
-    /// Updates the published `Snapshot`. Wakes its watchers only if there are new events (`news`), or for the
-    /// changes that `Member::leave` and `Member::check_unique` wait for.
+    /// Updates the published `Snapshot`. Wakes its watchers only if there are new events (`news`) or rivals, or
+    /// for the changes that `Member::leave` and `Member::check_unique` wait for.
     fn publish(&self, news: bool, peers: bool) {
         self.snapshot.send_if_modified(|snapshot| {
             let until = self.machine.view_until().unwrap_or(Duration::ZERO);
@@ -242,9 +243,15 @@ impl Task {
                 snapshot.view = view.cloned().map(Arc::new);
             }
             let left = self.machine.has_left();
-            let mut changed = news || left != snapshot.left;
+            let outsiders = (self.machine.excluded(), self.machine.rivals());
+            let mut changed = news || left != snapshot.left || outsiders.1 != snapshot.rivals;
+            (snapshot.excluded, snapshot.rivals) = outsiders;
             if snapshot.unique.is_none() && self.machine.is_unique() {
                 (snapshot.unique, changed) = (Some(Ok(())), true);
+            }
+            if !self.machine.farewells().eq(&snapshot.farewells) {
+                snapshot.farewells = self.machine.farewells().cloned().collect();
+                changed = true;
             }
             (snapshot.until, snapshot.left) = (until, left);
             if news || peers {

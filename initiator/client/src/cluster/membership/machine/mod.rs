@@ -15,9 +15,11 @@ mod clique;
 mod config;
 mod coordinator;
 mod event;
+mod farewell;
 mod identity;
 mod mac;
 mod peer;
+mod rivals;
 mod state;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! The record that a node keeps of each peer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::view::Incarnation;
 use super::wire::{BallotStatus, Fragment, Heard, Heartbeat};
 use crate::cluster::keys::NodeId;
+use crate::limits::GROUPS_MAX;
 
 /// This node's information about the latest incarnation of a peer.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +31,8 @@ pub(super) struct Peer {
     pub(super) state_sent_at: Option<Duration>,
     /// When this node last replied to an identity probe (`Body::Probe`) from the peer.
     pub(super) replied: Option<Duration>,
+    /// The notes in the peer's farewells: at most one for each group.
+    pub(super) farewells: BTreeSet<Bytes>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -71,6 +74,15 @@ impl Peer {
         });
         self.report = Some(report);
         !same
+    }
+
+    /// Records that the peer has died. It counts as leaving, whichever delayed heartbeats follow.
+    pub(super) fn farewell(&mut self, note: Bytes) {
+        self.stamp = u64::MAX;
+        self.report.iter_mut().for_each(|report| report.leaving = true);
+        if self.farewells.len() < GROUPS_MAX {
+            self.farewells.insert(note);
+        }
     }
 
     /// Adds a fragment of the state that the peer publishes. Returns the reassembled state once all fragments

@@ -12,8 +12,9 @@ use super::event::{Event, NoViewReason, PeerState};
 use super::identity::Check;
 use super::mac::Secret;
 use super::peer::Peer;
+use super::rivals::Outsider;
 use super::view::{Incarnation, View};
-use super::wire::{Ballot, BallotStatus, Body, Datagram, Fragment, Heartbeat, Members};
+use super::wire::{Ballot, BallotStatus, Body, Datagram, Fragment, Heartbeat, Members, Tenure};
 use crate::cluster::keys::{EvictionProof, NodeId};
 use crate::limits::{EPOCHS_AHEAD, PEER_STATE_LEN_MAX, STATE_PART_LEN};
 
@@ -78,7 +79,7 @@ pub struct PeerStatus {
 #[derive(Debug)]
 pub struct Machine {
     pub(super) config: Config,
-    checksum: u32,
+    pub(super) checksum: u32,
     pub(super) total_votes: u32,
     secret: Secret,
     pub(super) incarnation: Incarnation,
@@ -88,13 +89,13 @@ pub struct Machine {
     /// When to check next whether the coordinator LUNs are still unused. `Some` while this node may not vote,
     /// because it does not know the highest membership epoch yet.
     pub(super) survey_at: Option<Duration>,
-    /// The last datagram received was an identity probe that needs a reply.
-    reply_due: bool,
+    /// The kind of reply that the last datagram needs.
+    reply_due: Option<fn(Heartbeat) -> Body>,
     pub(super) now: Duration,
     pub(super) stamp: u64,
     pub(super) next_heartbeat: Duration,
     /// A received datagram has made a call to `evaluate` necessary.
-    dirty: bool,
+    pub(super) dirty: bool,
     /// The content of the state file, once this incarnation has written it.
     pub(super) stored: Option<Durable>,
     /// The desired content of the state file.
@@ -107,6 +108,9 @@ pub struct Machine {
     /// See [`Machine::vouch`].
     keepalive_until: Option<Duration>,
     pub(super) peers: BTreeMap<NodeId, Peer>,
+    pub(super) outsiders: BTreeMap<NodeId, Outsider>,
+    pub(super) tenure: Tenure,
+    pub(super) tenure_since: Duration,
     pub(super) ballot: Ballot,
     pub(super) accepted_at: Duration,
     /// When any vote that this node cast before its restart expires. Until then, peers that are unaware of
@@ -133,7 +137,7 @@ pub struct Machine {
     lease_until: Option<Duration>,
     announced: Option<u64>,
     lapsed_at: Option<Duration>,
-    leaving: bool,
+    pub(super) leaving: bool,
     pub(super) usurped: bool,
     state: (u32, Bytes),
     transmits: VecDeque<Transmit>,
@@ -175,8 +179,11 @@ impl Machine {
             started: now,
             checks: others.clone().map(|&node| (node, Check::default())).collect(),
             survey_at,
-            reply_due: false,
+            reply_due: None,
             peers: others.map(|&node| (node, Peer::default())).collect(),
+            outsiders: BTreeMap::new(),
+            tenure: Tenure::None,
+            tenure_since: now,
             checksum: config.checksum(),
             total_votes: config.votes(),
             secret,
@@ -251,7 +258,7 @@ impl Machine {
     /// When the current membership view expires, unless further heartbeats extend its lease.
     #[must_use]
     pub fn view_until(&self) -> Option<Duration> {
-        if self.leaving || self.usurped { None } else { self.lease_until }
+        self.lease_until.filter(|_| !self.leaving && !self.usurped && self.is_uncontested())
     }
 
     /// Returns permission to preempt the reservation key `victim`, if the node that registered it has left
@@ -371,12 +378,15 @@ impl Machine {
     ///
     /// Returns true if the datagram has the protocol's magic number but fails authentication.
     pub fn handle_datagram(&mut self, now: Duration, network: u8, datagram: &[u8]) -> bool {
-        (self.now, self.reply_due) = (now, false);
-        let Some(Datagram { from, incarnation, stamp, configuration, body }) =
-            Datagram::decode(datagram, &self.secret)
-        else {
+        self.now = now;
+        self.reply_due = None;
+        let Some(decoded) = Datagram::decode(datagram, &self.secret) else {
             return Datagram::is_foreign(datagram, &self.secret);
         };
+        if self.hear_outsider(&decoded) {
+            self.reply_due = Some(Body::Reply);
+        }
+        let Datagram { from, incarnation, stamp, configuration, body } = decoded;
         let (own, me) = (self.stamp, self.config.node);
         let differs = configuration != self.checksum;
         let Some(known) = self.peers.get(&from).filter(|_| network < self.config.networks) else {
@@ -389,15 +399,17 @@ impl Machine {
             }
             // Only a heartbeat may raise the peer's incarnation. Our heartbeats omit a peer that has sent
             // none, so after a reinstall it could not learn why it is ignored.
-            Body::Fragment(_) if incarnation != known.incarnation => return false,
-            Body::Fragment(_) => false,
+            Body::Fragment(_) | Body::Farewell(_) if incarnation != known.incarnation => return false,
+            Body::Fragment(_) | Body::Farewell(_) => false,
+            Body::Reply(_) => return false,
         };
         let Some(peer) = self.peers.get_mut(&from) else { return false };
         if matches!(body, Body::Probe(_)) {
             // Rate-limit replies to identity probes, because a captured probe can be replayed from any
             // address.
             if passed && peer.replied.is_none_or(|at| now >= at + self.config.timing.interval / 2) {
-                (peer.replied, self.reply_due) = (Some(now), true);
+                peer.replied = Some(now);
+                self.reply_due = Some(Body::Heartbeat);
             }
             return false;
         }
@@ -410,7 +422,11 @@ impl Machine {
         }
         peer.differs = differs;
         match body {
-            Body::Probe(_) => {}
+            Body::Probe(_) | Body::Reply(_) => {}
+            Body::Farewell(note) => {
+                peer.farewell(note);
+                self.dirty = true;
+            }
             Body::Fragment(fragment) => {
                 if let Some(payload) = peer.fragment(fragment) {
                     self.events.push_back(Event::State(PeerState { node: from, incarnation, payload }));
@@ -434,10 +450,11 @@ impl Machine {
     }
 
     /// The response to the datagram just handled, to be sent to its source address. This lets a cloned node
-    /// detect that the original is running, even if the clone's address is not configured.
-    pub(crate) fn poll_reply(&mut self) -> Option<Bytes> {
-        let due = std::mem::take(&mut self.reply_due) && !self.is_silent();
-        due.then(|| self.datagram(Body::Heartbeat(self.heartbeat())))
+    /// detect that the original is running, even if the clone's address is not configured, and a
+    /// new node learn of a quorum whose nodes do not list it.
+    pub fn poll_reply(&mut self) -> Option<Bytes> {
+        let body = self.reply_due.take().filter(|_| !self.is_silent())?;
+        Some(self.datagram(body(self.heartbeat())))
     }
 
     /// Runs timers and pending decisions.
@@ -525,6 +542,7 @@ impl Machine {
     /// Emits an event if the membership view has changed or expired.
     fn announce(&mut self) {
         self.lease_until = self.lease();
+        self.update_tenure(self.lease_until.is_some_and(|until| self.now < until));
         let held = self.view(self.now).cloned();
         match (held, self.announced) {
             (Some(view), announced) => {
@@ -576,7 +594,7 @@ impl Machine {
     fn heartbeat(&self) -> Heartbeat {
         let heard = self.peers.iter().filter(|(_, peer)| peer.is_known());
         let heard = heard.map(|(&node, peer)| (node, peer.echo())).collect();
-        Heartbeat { leaving: self.leaving, ballot: self.ballot.clone(), heard }
+        Heartbeat { leaving: self.leaving, tenure: self.tenure, ballot: self.ballot.clone(), heard }
     }
 
     /// Sends each peer a heartbeat, or a probe if the identity check against that peer has not passed yet.

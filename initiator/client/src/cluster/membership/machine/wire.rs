@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 0 to 5 | `LKNODE` |
 //! | 6 | version, 1 |
-//! | 7 | 1: heartbeat, 2: state fragment, 3: probe (laid out as a heartbeat) |
+//! | 7 | 1: heartbeat, 2: state fragment, 3: probe, 4: farewell, 5: reply; 3 and 5 are laid out as 1 |
 //! | 8 to 21 | sender: node (2), incarnation (4), stamp (8) |
 //! | 22 to 25 | checksum of the configuration that all nodes must share |
 //! | then | body |
@@ -31,12 +31,16 @@ const VERSION: u8 = 1;
 const HEARTBEAT: u8 = 1;
 const FRAGMENT: u8 = 2;
 const PROBE: u8 = 3;
+const FAREWELL: u8 = 4;
+const REPLY: u8 = 5;
 /// A flag in the encoded node number of a `Heard` entry, set if the link to that node works in both
 /// directions.
 const LINKED: u16 = 1 << 15;
 const LEAVING: u8 = 1;
 const AGREED: u8 = 2;
 const WITHDRAWN: u8 = 4;
+/// The position of the [`Tenure`] in a heartbeat's flags. Releases up to 0.1.3 leave it zero, and ignore it.
+const TENURE_SHIFT: u8 = 3;
 
 /// Nodes and their incarnations.
 pub(super) type Members = BTreeMap<NodeId, Incarnation>;
@@ -50,6 +54,18 @@ pub(super) enum BallotStatus {
     Agreed(QuorumBasis),
     /// The sender has withdrawn its vote for this proposal, and is about to accept another proposal.
     Withdrawn,
+}
+
+/// How firmly a node has quorum, in ascending order. See [`super::rivals`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tenure {
+    #[default]
+    None = 1,
+    /// The node has a view, but does not use it yet.
+    Probation = 2,
+    /// The node's view has just expired, and a new one may follow.
+    Lapsed = 3,
+    Holding = 4,
 }
 
 /// The latest proposed view that a node has accepted. A node supports only one at a time.
@@ -75,6 +91,7 @@ pub(super) struct Heard {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Heartbeat {
     pub(super) leaving: bool,
+    pub(super) tenure: Tenure,
     pub(super) ballot: Ballot,
     pub(super) heard: BTreeMap<NodeId, Heard>,
 }
@@ -96,6 +113,10 @@ pub(super) enum Body {
     /// An identity probe, sent at startup to detect a duplicate node ID or a lost state file. Unlike a
     /// heartbeat, it must not change what the receiver knows about the sender. See [`super::identity`].
     Probe(Heartbeat),
+    /// The answer to a node with another configuration. It is not answered in turn.
+    Reply(Heartbeat),
+    /// The sender has died, and left this note. See [`super::farewell`].
+    Farewell(Bytes),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,13 +138,18 @@ impl Datagram {
             Body::Heartbeat(_) => HEARTBEAT,
             Body::Fragment(_) => FRAGMENT,
             Body::Probe(_) => PROBE,
+            Body::Reply(_) => REPLY,
+            Body::Farewell(_) => FAREWELL,
         });
         out.put_u16(self.from.number());
         out.put_u32(self.incarnation.0);
         out.put_u64(self.stamp);
         out.put_u32(self.configuration);
         match &self.body {
-            Body::Heartbeat(heartbeat) | Body::Probe(heartbeat) => heartbeat.encode(&mut out),
+            Body::Heartbeat(heartbeat) | Body::Probe(heartbeat) | Body::Reply(heartbeat) => {
+                heartbeat.encode(&mut out)
+            }
+            Body::Farewell(note) => out.put_slice(note),
             Body::Fragment(Fragment { state, index, count, data }) => {
                 out.put_u32(*state);
                 out.put_slice(&[*index, *count]);
@@ -155,6 +181,8 @@ impl Datagram {
             HEARTBEAT => Heartbeat::decode(body)?.map(Body::Heartbeat),
             FRAGMENT => Fragment::decode(body)?.map(Body::Fragment),
             PROBE => Heartbeat::decode(body)?.map(Body::Probe),
+            REPLY => Heartbeat::decode(body)?.map(Body::Reply),
+            FAREWELL => Some(Body::Farewell(body.copy_to_bytes(body.len()))),
             _ => None,
         };
         Ok(body.map(|body| Self { from, incarnation, stamp, configuration, body }))
@@ -163,14 +191,14 @@ impl Datagram {
 
 impl Heartbeat {
     fn encode(&self, out: &mut Vec<u8>) {
-        let Self { leaving, ballot: Ballot { epoch, members, status }, heard } = self;
+        let Self { leaving, tenure, ballot: Ballot { epoch, members, status }, heard } = self;
         let (status, won, of) = match status {
             BallotStatus::Accepted => (0, 0, 0),
             BallotStatus::Withdrawn => (WITHDRAWN, 0, 0),
             BallotStatus::Agreed(QuorumBasis::Majority) => (AGREED, 0, 0),
             BallotStatus::Agreed(QuorumBasis::Coordinators { won, of }) => (AGREED, *won, *of),
         };
-        out.put_u8(if *leaving { LEAVING } else { 0 } | status);
+        out.put_u8(if *leaving { LEAVING } else { 0 } | status | (*tenure as u8) << TENURE_SHIFT);
         out.put_u16(won);
         out.put_u16(of);
         out.put_u64(*epoch);
@@ -197,6 +225,14 @@ impl Heartbeat {
             AGREED => BallotStatus::Agreed(grounds),
             _ => BallotStatus::Withdrawn,
         };
+        let tenure = match flags >> TENURE_SHIFT & 7 {
+            // The sender does not say whether its view has expired.
+            0 if flags & (AGREED | LEAVING) == AGREED => Tenure::Lapsed,
+            2 => Tenure::Probation,
+            3 => Tenure::Lapsed,
+            4 => Tenure::Holding,
+            _ => Tenure::None,
+        };
         let epoch = body.try_get_u64()?;
         let mut members = Members::new();
         for _ in 0..body.try_get_u8()? {
@@ -212,7 +248,7 @@ impl Heartbeat {
             heard.insert(node, Heard { incarnation, echo, linked: word & LINKED != 0, state });
         }
         let ballot = Ballot { epoch, members, status };
-        Ok(Some(Self { leaving: flags & LEAVING != 0, ballot, heard }))
+        Ok(Some(Self { leaving: flags & LEAVING != 0, tenure, ballot, heard }))
     }
 }
 
@@ -261,7 +297,9 @@ mod tests {
             (node(number), Heard { incarnation: Incarnation(3), echo: 0xdead_beef, linked, state: number })
         });
         let ballot = Ballot { epoch: 77, members, status };
-        datagram(Body::Heartbeat(Heartbeat { leaving: nodes == 1, ballot, heard: heard.collect() }))
+        let tenure = [Tenure::Probation, Tenure::None, Tenure::Lapsed].get(usize::from(nodes));
+        let tenure = tenure.copied().unwrap_or(Tenure::Holding);
+        datagram(Body::Heartbeat(Heartbeat { leaving: nodes == 1, tenure, ballot, heard: heard.collect() }))
     }
 
     #[test]
@@ -284,11 +322,21 @@ mod tests {
         let bytes = heartbeat(1, BallotStatus::Accepted).encode(&secret());
         let expected = [
             &b"LKNODE\x01\x01\x01\x23\0\0\0\x07\x01\x02\x03\x04\x05\x06\x07\x08\x11\x22\x33\x44"[..],
-            &[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 77, 1, 0, 0, 0, 0, 0, 9],
+            &[9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 77, 1, 0, 0, 0, 0, 0, 9],
             &[1, 0x80, 0, 0, 0, 0, 3, 0xde, 0xad, 0xbe, 0xef, 0, 0],
         ]
         .concat();
         assert_eq!(bytes[..bytes.len() - 16], expected);
+    }
+
+    #[test]
+    fn agreed_ballot_of_an_earlier_release_counts_as_quorum() {
+        for (flags, expected) in
+            [(0, Tenure::None), (AGREED, Tenure::Lapsed), (AGREED | LEAVING, Tenure::None)]
+        {
+            let body = [&[flags][..], &[0; 14]].concat();
+            assert_eq!(Heartbeat::decode(&mut &body[..]).unwrap().unwrap().tenure, expected);
+        }
     }
 
     #[test]
@@ -300,7 +348,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_with_a_valid_mac_is_rejected_or_round_trips(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0_u8..4) {
+        fn garbage_with_a_valid_mac_is_rejected_or_round_trips(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0_u8..6) {
             let mut whole = [&b"LKNODE\x01"[..], &[kind]].concat();
             whole.append(&mut bytes);
             secret().seal(&mut whole);

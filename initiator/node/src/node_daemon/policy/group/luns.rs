@@ -30,9 +30,11 @@ impl Group {
         if self.stage == Stage::Claiming {
             self.stage = Stage::Up;
             self.epoch = Some(epoch);
+            self.begin_lease(now, epoch);
             (self.confirmed, self.suspended, self.path) = (now, false, true);
             self.failures_at_confirmation = self.failures.clone();
             self.seen = None;
+            self.lost_after = None;
             self.trouble = None;
             let from =
                 self.predecessor.take().map(|node| format!(", taken over from {}", self.names.node(node)));
@@ -59,6 +61,14 @@ impl Group {
             Refusal::Held(held) => match held.claim().filter(|known| known.cluster == self.cluster) {
                 Some(known) => {
                     self.wants = Some(*held);
+                    if self.has_own_quorum(known.node) {
+                        self.trouble = Some(format!(
+                            "{} took the LUN with a quorum of its own; give all nodes the same file, or run \
+                             `cluster start {}` if that node is off",
+                            self.names.node(known.node),
+                            self.spec.name
+                        ));
+                    }
                     format!("it is held: {}", self.names.claim(known))
                 }
                 None => {
@@ -116,9 +126,10 @@ impl Group {
         trouble
     }
 
-    /// Records that the target has confirmed the claim.
-    pub fn confirmed(&mut self, now: Moment) {
-        self.confirmed = now;
+    /// Records that the target has confirmed the claim, in answer to checks that were sent at `sent` or later.
+    pub fn confirmed(&mut self, sent: Moment) {
+        self.confirmed = self.confirmed.max(sent);
+        self.lease.renew(sent);
         self.detour.confirmed();
         self.failures_at_confirmation = self.failures.clone();
         if std::mem::take(&mut self.suspended) && self.stage == Stage::Up {
@@ -160,6 +171,7 @@ impl Group {
 
     /// Handles the loss of the claim by killing the group.
     pub fn lost(&mut self, now: Moment, reason: &str) {
+        self.lost_after = Some(self.confirmed);
         self.lose_disk(now, EventKind::Lost, reason, "the claim was lost");
     }
 

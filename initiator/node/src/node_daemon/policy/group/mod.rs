@@ -15,15 +15,15 @@
 //! | `luns` | events of the LUNs |
 //! | `processes` | events of the resources |
 //! | `cleanup` | probes at start-up, failed stops and blocks |
-//! | `quorum` | resources that run only with quorum |
+//! | `lease` | when resources may run, and how long a successor waits |
 //! | `reload` | new settings, and nodes whose settings conflict with this node's |
 
 mod claims;
 mod cleanup;
+mod lease;
 mod luns;
 mod plan;
 mod processes;
-mod quorum;
 mod reload;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,6 +36,8 @@ use lunkeep_common::scsi::persistent::Key;
 use self::cleanup::Leftovers;
 pub(crate) use self::cleanup::can_block;
 pub use self::cleanup::{Cleaned, CleanupRequest, Consequence};
+pub use self::lease::Lease;
+use self::lease::LeaseState;
 use self::reload::Pending;
 use super::Moment;
 use super::action::Action;
@@ -45,9 +47,9 @@ use super::failures::Failures;
 use super::names::Names;
 use super::notice::{EventKind, GroupEvent};
 use super::report::{Eligibility, Held, PAUSED, Phase, Share};
-use super::resources::{ResourceState, Resources};
+use super::resources::{Gate, ResourceState, Resources};
 use crate::cluster::keys::NodeId;
-use crate::node_daemon::settings::{ClusterSettings, GroupSettings, Isolated, LunSettings};
+use crate::node_daemon::settings::{ClusterSettings, GroupSettings, LunSettings};
 
 /// Why the LUNs were not claimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +97,7 @@ pub struct Group {
     names: Names,
     self_fence: Duration,
     join_wait: Duration,
-    quorum_times: quorum::QuorumTimes,
+    lease: LeaseState,
     first_planned_at: Option<Moment>,
     stage: Stage,
     epoch: Option<u32>,
@@ -141,6 +143,8 @@ pub struct Group {
     predecessor: Option<NodeId>,
     /// The time since which each absent node has been missing.
     absent: BTreeMap<NodeId, Moment>,
+    /// If the last claim was lost, when the target had last confirmed it.
+    lost_after: Option<Moment>,
     /// The nodes that have been cluster members at any time since this daemon started.
     met: BTreeSet<NodeId>,
     /// The nodes that have reported a path to the LUNs at any time since this daemon started.
@@ -170,7 +174,7 @@ impl Group {
             names: Names::of(cluster),
             self_fence: cluster.self_fence,
             join_wait: cluster.join_wait,
-            quorum_times: quorum::QuorumTimes::of(cluster),
+            lease: LeaseState::new(cluster),
             first_planned_at: None,
             stage: Stage::Away,
             epoch: None,
@@ -193,6 +197,7 @@ impl Group {
             last: None,
             predecessor: None,
             absent: BTreeMap::new(),
+            lost_after: None,
             met: BTreeSet::new(),
             seen_able: BTreeSet::new(),
             fenced: BTreeSet::new(),
@@ -264,15 +269,6 @@ impl Group {
         self.stage == Stage::Away && self.detour.lent.is_none() && !self.leftovers.cleaning
     }
 
-    /// The time at which the guard kills the group, unless the lease is renewed.
-    pub fn lease(&self) -> Moment {
-        let proof = match self.spec.isolated {
-            Isolated::Run => self.quorate.max(self.confirmed),
-            Isolated::Stop => self.quorate,
-        };
-        (proof + self.self_fence).min(self.quorum_lease())
-    }
-
     /// Whether an operator's `move` command (`place`) is obsolete, because the group has come online on this
     /// node instead of the requested node.
     pub fn overtakes(&self, place: Place) -> bool {
@@ -319,9 +315,16 @@ impl Group {
         };
         let spec = Arc::clone(&self.spec);
         let sure = self.confirmed >= self.claim_uncertain_at;
-        while let Some(action) = self.resources.next(&spec.resources, up, sure, now) {
-            if let Action::Start { resource } = action {
-                self.emit(EventKind::Starting, Some(resource), "");
+        let gates: Vec<_> = spec.resources.iter().map(|resource| self.gate(now, resource)).collect();
+        while let Some(action) = self.resources.next(&spec.resources, &gates, up, sure, now) {
+            match action {
+                Action::Start { resource } => self.emit(EventKind::Starting, Some(resource), ""),
+                Action::Stop { resource } if up => {
+                    if let Some(Gate::Stop(why)) = gates.get(resource) {
+                        self.emit(EventKind::Leaving, Some(resource), *why);
+                    }
+                }
+                _ => {}
             }
             self.actions.push_back(action);
         }

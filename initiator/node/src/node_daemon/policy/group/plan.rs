@@ -17,6 +17,7 @@ impl Group {
         self.adopt_settings();
         self.conflict = self.find_conflict(situation);
         self.observe(now, situation);
+        self.observe_lease(now, situation);
         self.fence(situation);
         let has_leftovers = self.plan_cleanup(now);
         let placement = choose(&self.spec, situation, self.me, &self.share(now));
@@ -27,13 +28,14 @@ impl Group {
             Stage::Away if has_leftovers => {}
             Stage::Away => {
                 if let Some(over) = self.claims(now, situation, &placement) {
+                    self.request_lease(now);
                     self.wants = None;
                     self.stage = Stage::Claiming;
                     self.emit(EventKind::Claiming, None, "");
                     self.actions.push_back(Action::Claim { over });
                 }
             }
-            Stage::Up if now >= self.lease() => {
+            Stage::Up if now >= self.self_fence_at() => {
                 self.kill("it has neither quorum nor a confirmed claim", false);
             }
             Stage::Up if self.has_newer_owner(situation) => self.lost(now, "another node has a later claim"),
@@ -46,7 +48,7 @@ impl Group {
             Stage::Killing { again: true } => self.handle_lost_path(now, situation),
             _ => {}
         }
-        self.advance_with_quorum(now, situation);
+        self.advance(now);
     }
 
     fn observe(&mut self, now: Moment, situation: &Situation) {
@@ -79,6 +81,7 @@ impl Group {
         if self.pardons.replace(pardons).is_some_and(|before| before != pardons) {
             (self.failures, self.failures_at_confirmation) = (Failures::default(), Failures::default());
             self.leftovers.pardon();
+            self.lost_after = None;
             self.trouble = None;
             self.claim_at = now;
         }

@@ -5,11 +5,9 @@ use std::path::{Path, PathBuf};
 
 use super::Resolver;
 use crate::limits::RESOURCES_MAX;
+use crate::node_daemon::settings::model::DEVICE_PREFIX;
 use crate::node_daemon::settings::tables::{Device, Group, Lun};
 use crate::node_daemon::settings::{LunSettings, ResourceSettings, Start};
-
-/// The name prefix of device resources. Configured names cannot contain a colon, so they never collide.
-const PREFIX: &str = "device:";
 
 impl Resolver<'_> {
     /// Builds the resource that provides the LUN's block device, if `device` is set. `earlier` is the number
@@ -71,14 +69,14 @@ fn resource(lun: &LunSettings, link: &Path) -> ResourceSettings {
     ResourceSettings {
         stop: Some(words("stop")),
         monitor: Some(words("status")),
-        ..ResourceSettings::new(format!("{PREFIX}{}", lun.name), Start::Process(words("run")))
+        ..ResourceSettings::new(format!("{DEVICE_PREFIX}{}", lun.name), Start::Process(words("run")))
     }
 }
 
 /// The command that fails the I/O left in flight when a device resource is killed. `None` for other
 /// resources.
 pub(in crate::node_daemon) fn abort(resource: &ResourceSettings) -> Option<Vec<String>> {
-    let mut words = resource.stop.clone().filter(|_| resource.name.starts_with(PREFIX))?;
+    let mut words = resource.stop.clone().filter(|_| resource.name.starts_with(DEVICE_PREFIX))?;
     *words.get_mut(2)? = "abort".into();
     Some(words)
 }

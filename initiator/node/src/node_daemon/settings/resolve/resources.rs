@@ -62,11 +62,7 @@ impl Resolver<'_> {
         for &index in &order {
             let indices = needs[index].iter().filter_map(|need| order.iter().position(|other| other == need));
             let after: BTreeSet<usize> = indices.collect();
-            resources.extend(self.resource(
-                group.name.get_ref(),
-                &tables[index],
-                after.into_iter().collect(),
-            ));
+            resources.extend(self.resource(group, &tables[index], after.into_iter().collect()));
         }
         resources
     }
@@ -84,13 +80,13 @@ impl Resolver<'_> {
             for name in references.filter(|name| name.get_ref() == table.name.get_ref()) {
                 let message =
                     "nothing may come after a resource with `needs_quorum`, which must stop at once";
-                let help = "remove this entry, or use `isolated = \"stop\"` for the group instead";
+                let help = "remove this entry, or `needs_quorum`: an address is never on two nodes without it either";
                 self.problem(name.span(), message, help);
             }
         }
     }
 
-    fn resource(&mut self, group: &str, table: &Resource, after: Vec<usize>) -> Option<ResourceSettings> {
+    fn resource(&mut self, group: &Group, table: &Resource, after: Vec<usize>) -> Option<ResourceSettings> {
         for text in [&table.user, &table.directory].into_iter().flatten() {
             if text.get_ref().is_empty() || text.get_ref().contains('\0') {
                 self.problem(text.span(), "the value is empty or contains NUL", "");
@@ -107,6 +103,7 @@ impl Resolver<'_> {
         let mut resource = ResourceSettings {
             after,
             needs_quorum: table.needs_quorum.as_ref().is_some_and(|key| *key.get_ref()),
+            allow_overlap: table.allow_overlap.or(group.allow_overlap).unwrap_or(false),
             user: table.user.as_ref().map(|user| user.get_ref().clone()),
             directory: self.path(table.directory.as_ref()),
             environment: self.variables("", table.env.as_ref()),
@@ -118,7 +115,7 @@ impl Resolver<'_> {
         };
         let [start, stop, monitor] = match (&table.ocf, &table.systemd) {
             (None, None) => return self.own_commands(table, resource),
-            (Some(name), None) => self.ocf(group, table, name, &mut resource),
+            (Some(name), None) => self.ocf(group.name.get_ref(), table, name, &mut resource),
             (ocf, Some(unit)) => {
                 if ocf.is_some() {
                     self.problem(unit.span(), "`ocf` and `systemd` are both set", "remove one of the two");
