@@ -3,8 +3,8 @@
 //! | Type | Purpose |
 //! |---|---|
 //! | [`Disk`] | Read and write a LUN, with reconnection and multipath |
-//! | [`Claim`] | Own a LUN; the target rejects the writes of all other nodes |
-//! | [`Standby`] | Take over a LUN when its owner fails |
+//! | [`Claim`] | Own one or more LUNs; the target rejects the writes of all other nodes |
+//! | [`Standby`] | Take over LUNs when their owner fails |
 //! | [`Options`] | Open any of the three with other than the default settings |
 //! | [`Error`] | The error of all of them |
 //!
@@ -25,19 +25,15 @@
 //! Run this on every node. One becomes the owner, and another takes over when it dies or freezes. The nodes need no connection to each other.
 //!
 //! ```no_run
-//! use lunkeep_initiator::{Disk, Error, Options};
+//! use lunkeep_initiator::{Claim, Error, Options};
 //!
-//! async fn run(url: &str, node: u16) -> Result<(), Error> {
-//!     let claim = Options::new(url).node(node).standby().await?.wait().await?;
-//!     tokio::select! {
-//!         result = serve(&claim) => result?,
-//!         error = claim.lost() => return Err(error),
-//!     }
-//!     claim.park().await
+//! async fn run(data: &str, log: &str, node: u16) -> Result<(), Error> {
+//!     let standby = Options::new(data).disk(log).node(node).standby().await?;
+//!     standby.run(tokio::signal::ctrl_c(), serve).await
 //! }
 //!
-//! async fn serve(disk: &Disk) -> Result<(), Error> {
-//!     disk.write_durable(0, vec![7; 4096]).await
+//! async fn serve(claim: Claim) -> Result<(), Error> {
+//!     claim.disks()[1].write_durable(0, vec![7; 4096]).await
 //! }
 //! ```
 //!
@@ -67,9 +63,11 @@ pub mod conformance;
 #[doc(no_inline)]
 pub use bytes::Bytes;
 #[doc(inline)]
-pub use cluster::claim::driver::DiskLayout;
+pub use cluster::claim::{DiskLayout, Lease};
 #[doc(inline)]
-pub use lunkeep_initiator_client::api::{Claim, Disk, Error, ErrorKind, Mode, Options, Owner, Standby};
+pub use lunkeep_initiator_client::api::{
+    Claim, Disk, Error, ErrorKind, Mode, Options, Owner, Standby, Status,
+};
 #[cfg(feature = "nbd")]
 #[doc(inline)]
 pub use lunkeep_initiator_client::nbd;

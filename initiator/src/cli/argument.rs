@@ -10,6 +10,20 @@ use clap::{Arg, Command, Error};
 use lunkeep_common::scsi::Lun;
 use lunkeep_common::text::{escape, redact_argument, url};
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UrlArgumentError {
+    #[error("the variable is not set to a URL")]
+    Unset,
+    #[error(transparent)]
+    Invalid(#[from] url::UrlError),
+}
+
+/// Parses a URL, or `env:NAME` for the URL in that variable, which keeps its password out of process lists.
+pub(super) fn url(text: &str) -> Result<url::Url, UrlArgumentError> {
+    let Some(name) = text.strip_prefix("env:") else { return Ok(url::parse(text)?) };
+    Ok(url::parse(&std::env::var(name).map_err(|_| UrlArgumentError::Unset)?)?)
+}
+
 pub(super) fn lun(text: &str) -> Result<Lun, &'static str> {
     url::lun(text).ok_or("not a number from 0 to 65535")
 }

@@ -107,6 +107,7 @@ impl ConnectionArguments {
     pub(super) fn login(&self) -> Login {
         Login {
             initiator_name: self.initiator_name.clone(),
+            node_name: None,
             state_dir: self.state.clone(),
             slot: self.slot,
             skipped: Vec::new(),

@@ -10,8 +10,10 @@ pub mod claim;
 pub mod coordinator;
 pub mod failover;
 pub mod layout;
+pub mod lease;
 mod queue;
 pub mod replay;
+pub mod several;
 pub mod views;
 
 use std::collections::BTreeSet;
@@ -53,7 +55,9 @@ impl_search!(
     coordinator::Race,
     failover::Failover,
     layout::Layouts,
+    lease::Leases,
     replay::Replay,
+    several::Several,
     views::Agreement
 );
 

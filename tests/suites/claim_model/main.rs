@@ -5,7 +5,9 @@
 //! one without. `--full` also checks runs with two disconnects.
 
 mod failover;
+mod lease;
 mod replay;
+mod several;
 mod views;
 
 use std::collections::BTreeSet;

@@ -2,9 +2,14 @@
 
 mod api;
 mod availability;
+mod daemon;
 mod examples;
+mod pair;
 mod power_cuts;
 mod replay;
+mod several;
+mod several_command;
+mod takeovers;
 
 use std::process::Command;
 

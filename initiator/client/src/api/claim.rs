@@ -1,39 +1,42 @@
-//! This node's claim on a LUN, and the task that detects when the claim is lost or given up.
+//! This node's claim on one or more LUNs, and the task that detects when the claim is lost or given up.
 
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{join_all, try_join_all};
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::claim_set::{ClaimSet, phase};
 use super::disk::Backend;
-use super::{Disk, Error, ErrorKind, Options, Owner};
+use super::{Disk, Error, ErrorKind, Options, Owner, Status};
 use crate::block::{Answer, BlockDevice as _, Cause, Io, IoError, Outcome};
 use crate::cluster::claim::driver::{ClaimError, Claimed};
-use crate::cluster::claim::{Event, Phase};
+use crate::cluster::claim::{Event, Lease, Phase};
+use crate::cluster::keys::same_claim;
 
-/// A LUN that this node owns. It dereferences to a [`Disk`].
+/// One or more LUNs that this node owns. It dereferences to the first of its [`disks`](Self::disks).
 ///
 /// The target enforces the claim: once another node has taken over, no write from this node reaches the disk.
 /// Requests wait while the claim is being revalidated, for example after a reconnection, and fail once it is
-/// [lost](Self::lost). A lost claim cannot be resumed.
+/// [lost](Self::lost). The loss of one LUN ends the claim for all, and a lost claim cannot be resumed.
 ///
-/// Clones share the claim. End it with [`park`](Self::park). Dropping it only logs out, and leaves the LUN
+/// Clones share the claim. End it with [`park`](Self::park). Dropping it only logs out, and leaves the LUNs
 /// reserved as a crash would.
 #[derive(Clone, Debug)]
 pub struct Claim {
-    disk: Disk,
+    disks: Vec<Disk>,
     held: Arc<Held>,
     epoch: u32,
 }
 
-/// State shared by all clones of a `Claim` and of its `Disk`.
+/// State shared by all clones of a `Claim` and of its disks.
 #[derive(Debug)]
 pub(super) struct Held {
-    pub(super) claimed: Claimed,
+    pub(super) set: ClaimSet,
     /// Why the claim ended. Set once.
     end: watch::Sender<Option<Cause>>,
     /// The `monitor` task. Dropping this field aborts the task, so that the session can close.
@@ -46,29 +49,56 @@ impl Claim {
         Options::new(url).acquire().await
     }
 
-    /// Awaits `attempt`, a future that claims the LUN and returns the epoch, and builds the `Claim`. Closes
-    /// the session of `claimed` if the attempt fails.
+    /// Awaits `attempt`, a future that claims the LUNs and returns the epoch, and builds the `Claim`. Closes
+    /// `set` if the attempt fails.
     pub(super) async fn establish(
-        claimed: &Claimed,
+        set: &ClaimSet,
         path_timeout: Duration,
         attempt: impl Future<Output = Result<u32, Error>>,
     ) -> Result<Self, Error> {
-        let events = claimed.claim_events();
+        let events = set.disks().iter().map(Claimed::claim_events).collect();
         let epoch = match attempt.await {
             Ok(epoch) => epoch,
             Err(error) => {
-                claimed.close().await;
+                set.close().await;
                 return Err(error);
             }
         };
         let end = watch::Sender::new(None);
         let mut tasks = JoinSet::new();
-        tasks.spawn(monitor(claimed.observer(), events, path_timeout, end.clone()));
-        let held = Arc::new(Held { claimed: claimed.clone(), end, _monitor: tasks });
-        Ok(Self { disk: Disk::new(Backend::Claim(held.clone())), held, epoch })
+        tasks.spawn(monitor(set.observer(), events, path_timeout, end.clone()));
+        let held = Arc::new(Held { set: set.clone(), end, _monitor: tasks });
+        let disks = (0..set.disks().len()).map(|index| Disk::new(Backend::Claim(held.clone(), index)));
+        Ok(Self { disks: disks.collect(), held, epoch })
     }
 
-    /// A number that increases with every exclusive claim of the LUN, for use as a fencing token. It is
+    /// The disks, in the order in which they were given to [`Options::new`] and [`Options::disk`].
+    #[must_use]
+    pub fn disks(&self) -> &[Disk] {
+        &self.disks
+    }
+
+    /// The current status and its changes.
+    #[must_use]
+    pub fn status(&self) -> watch::Receiver<Status> {
+        self.held.set.status()
+    }
+
+    /// How long no successor can start. Check it before acting as the owner without the disks, for example
+    /// before answering from memory. [`Standby::run`](super::Standby::run) does so by itself.
+    ///
+    /// The lease lasts for 90% of [`Options::standby_timeout`] from the last time that every target confirmed
+    /// the claim. One that has run out becomes valid again if the claim survives the outage.
+    #[must_use]
+    pub fn lease(&self) -> Lease {
+        *self.lease_changes().borrow()
+    }
+
+    pub(super) fn lease_changes(&self) -> watch::Receiver<Lease> {
+        self.held.set.lease()
+    }
+
+    /// A number that increases with every exclusive claim of the LUNs, for use as a fencing token. It is
     /// random for a shared claim.
     #[must_use]
     pub const fn epoch(&self) -> u32 {
@@ -87,12 +117,12 @@ impl Claim {
         }
     }
 
-    /// Flushes, gives up the claim and logs out. The LUN stays reserved for the cluster, and any node of the
-    /// cluster can claim it immediately.
+    /// Flushes, gives up the claim and logs out. The LUNs stay reserved for the cluster, and any node of the
+    /// cluster can claim them immediately.
     ///
     /// If the flush fails, this node keeps the claim, so that the caller can write the lost data again.
     pub async fn park(&self) -> Result<(), Error> {
-        self.leave(self.held.claimed.park()).await
+        self.leave(self.held.set.park()).await
     }
 
     /// Flushes, removes the reservation and all registrations, and logs out. Any initiator can use the LUN
@@ -100,35 +130,49 @@ impl Claim {
     ///
     /// Not available for a shared claim. If the flush fails, this node keeps the claim.
     pub async fn release(&self) -> Result<(), Error> {
-        self.leave(self.held.claimed.release()).await
+        let releases = join_all(self.held.set.disks().iter().map(Claimed::release));
+        self.leave(async { releases.await.into_iter().collect() }).await
     }
 
     /// Returns the other nodes that have a reservation key registered on the LUN, including crashed nodes.
     /// Under a shared claim, these are the nodes that can write.
     pub async fn peers(&self) -> Result<Vec<Owner>, Error> {
-        let keys = self.unless_lost(self.held.claimed.keys()).await?;
-        let own = self.held.claimed.status().borrow().key;
-        Ok(keys.into_iter().filter(|&key| Some(key) != own).map(Owner).collect())
+        let mut peers: Vec<Owner> = Vec::new();
+        for disk in self.held.set.disks() {
+            let keys = self.unless_lost(disk.keys()).await?;
+            let own = disk.status().borrow().key;
+            for key in keys {
+                if Some(key) != own && !peers.iter().any(|peer| same_claim(peer.0, key)) {
+                    peers.push(Owner(key));
+                }
+            }
+        }
+        Ok(peers)
     }
 
     /// Removes one of the [`peers`](Self::peers) from a shared claim. When this returns, none of that peer's
     /// writes can reach the disk any more.
     pub async fn fence(&self, peer: Owner) -> Result<(), Error> {
-        self.unless_lost(self.held.claimed.fence(peer.departure())).await
+        let fences = self.held.set.disks().iter().map(|disk| disk.fence(peer.departure()));
+        self.unless_lost(try_join_all(fences)).await.map(drop)
     }
 
-    /// Returns the lower-level API of this claim, which provides [locks](crate::cluster::lock::driver),
+    /// Returns the lower-level API of the first disk, which provides [locks](crate::cluster::lock::driver),
     /// events, and transfer of the LUN to another node.
     #[must_use]
     pub fn claimed(&self) -> &Claimed {
-        &self.held.claimed
+        self.held.set.first()
     }
 
     async fn leave(&self, leave: impl Future<Output = Result<(), ClaimError>>) -> Result<(), Error> {
-        self.flush().await?;
-        self.unless_lost(leave).await?;
-        self.close().await;
-        Ok(())
+        // Complete every flush, because one that is dropped could take a report of lost writes with it.
+        join_all(self.disks.iter().map(Disk::flush)).await.into_iter().collect::<Result<(), _>>()?;
+        let left = self.unless_lost(leave).await;
+        // A claim that has given up only some of its disks cannot go on either.
+        if left.is_ok() || self.held.set.disks().iter().any(|disk| phase(disk) == Phase::Idle) {
+            self.close().await;
+        }
+        left
     }
 
     /// Awaits an operation on the claim, but fails once the claim is lost. The operation by itself would wait
@@ -152,19 +196,19 @@ impl Deref for Claim {
     type Target = Disk;
 
     fn deref(&self) -> &Disk {
-        &self.disk
+        &self.disks[0]
     }
 }
 
 impl Held {
-    pub(super) fn submit(&self, io: Io) -> Answer {
-        let Some(cause) = self.end.borrow().clone() else { return self.claimed.submit(io) };
+    pub(super) fn submit(&self, index: usize, io: Io) -> Answer {
+        let Some(cause) = self.end.borrow().clone() else { return self.set.disks()[index].submit(io) };
         Box::pin(std::future::ready(Err(IoError { request: io.name(), outcome: Outcome::NotDone, cause })))
     }
 
     pub(super) async fn close(&self) {
         set_once(&self.end, Cause::Closed);
-        self.claimed.close().await;
+        self.set.close().await;
     }
 
     async fn ended(&self) -> Cause {
@@ -179,21 +223,25 @@ fn set_once(end: &watch::Sender<Option<Cause>>, cause: Cause) {
     });
 }
 
-/// Waits until this node loses or gives up its claim on the LUN, and sends the cause to `end`. After a loss,
-/// also closes the session, so that heartbeats cannot resume once the application has stopped its service.
+/// Waits until this node loses one LUN or gives up all, and sends the cause to `end`. After a loss, also closes
+/// the sessions, so that heartbeats cannot resume once the application has stopped its service. The other
+/// LUNs are not parked, because a successor would then not wait for the lease.
 async fn monitor(
-    claimed: Claimed,
-    events: broadcast::Receiver<Event>,
+    set: ClaimSet,
+    events: Vec<broadcast::Receiver<Event>>,
     path_timeout: Duration,
     end: watch::Sender<Option<Cause>>,
 ) {
-    let Some(reason) = loss(&claimed, events, path_timeout).await else {
+    let ends = set.disks().iter().zip(events).map(|(disk, events)| async move {
+        loss(disk, events, path_timeout).await.map_or(Ok(()), |reason| Err(Cause::ClaimLost(reason)))
+    });
+    let Err(cause) = try_join_all(ends).await else {
         return set_once(&end, Cause::Closed);
     };
-    let cause = Cause::ClaimLost(reason);
+    set.end_lease();
     set_once(&end, cause.clone());
-    claimed.lun().fail(cause).await;
-    claimed.close().await;
+    join_all(set.disks().iter().map(|disk| disk.lun().fail(cause.clone()))).await;
+    set.close().await;
 }
 
 /// Waits for this node's claim on the LUN to end. Returns the reason if the claim was lost, or `None` if the

@@ -36,7 +36,8 @@ impl Clone for Disk {
 pub(super) enum Backend {
     Lun(Lun),
     Multipath(Multipath),
-    Claim(Arc<Held>),
+    /// One of a claim's disks, by its index.
+    Claim(Arc<Held>, usize),
 }
 
 impl Backend {
@@ -44,13 +45,13 @@ impl Backend {
         match self {
             Self::Lun(lun) => lun,
             Self::Multipath(paths) => paths,
-            Self::Claim(held) => &held.claimed,
+            Self::Claim(held, index) => &held.set.disks()[*index],
         }
     }
 
     fn submit(&self, io: Io) -> Answer {
         match self {
-            Self::Claim(held) => held.submit(io),
+            Self::Claim(held, index) => held.submit(*index, io),
             _ => self.device().submit(io),
         }
     }
@@ -122,13 +123,13 @@ impl Disk {
         self.run(Io::CompareAndWrite { offset, expected: expected.into(), data: data.into() }).await
     }
 
-    /// Waits for outstanding requests and logs out, without flushing. A claimed LUN stays reserved for this
-    /// node.
+    /// Waits for outstanding requests and logs out, without flushing. This ends a claim for all its disks,
+    /// which stay reserved for this node.
     pub async fn close(&self) {
         match &self.backend {
             Backend::Lun(lun) => lun.close().await,
             Backend::Multipath(paths) => paths.close().await,
-            Backend::Claim(held) => held.close().await,
+            Backend::Claim(held, _) => held.close().await,
         }
     }
 
@@ -140,7 +141,7 @@ impl Disk {
         self.submit(io).await.map_err(|error| match (&self.backend, &error.cause) {
             // RESERVATION CONFLICT always means that this node has lost its claim. Report that now, even if
             // the claim's background task has not yet processed the conflict.
-            (Backend::Claim(_), Cause::ReservationConflict) => Error::new(ErrorKind::ClaimLost, error),
+            (Backend::Claim(..), Cause::ReservationConflict) => Error::new(ErrorKind::ClaimLost, error),
             _ => error.into(),
         })
     }

@@ -6,6 +6,7 @@ use std::{fmt, io};
 use lunkeep_common::scsi::Asc;
 
 use super::Owner;
+use super::claim_set::SetError;
 use super::login::LoginError;
 use super::plain::PlainError;
 use crate::block::multipath::MultipathError;
@@ -199,6 +200,15 @@ impl From<ClaimError> for Error {
             ClaimError::Gone => ErrorKind::Closed,
         };
         Self::new(kind, error)
+    }
+}
+
+impl From<SetError> for Error {
+    fn from(error: SetError) -> Self {
+        match error {
+            SetError::Claim(error) => error.into(),
+            SetError::SameDisk(_) => Self::new(ErrorKind::InvalidInput, error),
+        }
     }
 }
 

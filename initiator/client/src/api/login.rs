@@ -17,7 +17,7 @@ use crate::block::multipath::PathConfig;
 use crate::block::{Limits, LunConfig};
 use crate::cluster::claim::{ClaimedConfig, Mode, NodeId};
 use crate::iscsi::engine::secret::{self, SecretError};
-use crate::iscsi::engine::state::{Slot, StateError, StateFolder};
+use crate::iscsi::engine::state::{GENERATED_NAME_PREFIX, Slot, StateError, StateFolder};
 use crate::iscsi::engine::{Config, Identity, chap};
 use crate::iscsi::session::Timing;
 
@@ -46,6 +46,8 @@ pub const fn claim_path_timeout(heartbeat: bool) -> Duration {
 #[derive(Clone, Debug)]
 pub struct Login {
     pub initiator_name: Option<IscsiName>,
+    /// What targets call this node in their logs while it claims a LUN.
+    pub node_name: Option<String>,
     pub state_dir: Option<PathBuf>,
     /// Selects the first session's ISID by its index (slot number) among this node's ISIDs. Additional
     /// sessions use consecutive numbers.
@@ -108,6 +110,7 @@ impl Default for Login {
     fn default() -> Self {
         Self {
             initiator_name: None,
+            node_name: None,
             state_dir: None,
             slot: None,
             skipped: Vec::new(),
@@ -166,10 +169,11 @@ impl Login {
     pub async fn claimed_lun(
         &self,
         url: &Url,
+        index: u16,
         path_timeout: Duration,
         claimant: Claimant,
     ) -> Result<ClaimedConfig, LoginError> {
-        let mut config = self.claim_session(url, 0, claimant).await?;
+        let mut config = self.claim_session(url, index, claimant).await?;
         config.lun.limits = self.limits(path_timeout);
         detect_failures_quickly(&mut config.lun.engine);
         Ok(config)
@@ -190,7 +194,9 @@ impl Login {
             Some(first) => wait_for_slot(&state, first.saturating_add(index)).await?,
             None => state.take_claim_port(&claim_isid_input(&name, claimant.cluster, node, url))?,
         };
-        let engine = self.for_url(url).config(Identity { name, isid: slot.identity().isid })?;
+        let alias = self.node_name.clone().or_else(|| default_node_name(&name, claimant.node));
+        let mut engine = self.for_url(url).config(Identity { name, isid: slot.identity().isid })?;
+        engine.set_alias(&alias.unwrap_or_default());
         let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
         Ok(ClaimedConfig::new(
             LunConfig { slot: Some(slot), ..config },
@@ -295,6 +301,14 @@ impl Login {
         }
         Ok(authentication)
     }
+}
+
+/// The host name, with the node number if one was given, since several nodes may run on one host. Targets
+/// show an initiator name that the user has chosen, so none is needed then.
+fn default_node_name(initiator: &IscsiName, node: Option<NodeId>) -> Option<String> {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let name = node.map_or_else(|| host.clone(), |node| format!("{host}/{node}"));
+    initiator.as_str().starts_with(GENERATED_NAME_PREFIX).then_some(name)
 }
 
 /// The bytes from which a claim's ISID is derived. Keep the format stable, or an upgrade would change each

@@ -1,6 +1,8 @@
 //! The types at the crate root, which open a URL as a disk, a claim or a standby.
 
 mod claim;
+#[doc(hidden)]
+pub mod claim_set;
 mod disk;
 mod error;
 #[doc(hidden)]
@@ -10,6 +12,7 @@ mod owner;
 #[doc(hidden)]
 pub mod plain;
 mod standby;
+mod status;
 mod writers;
 
 pub use claim::Claim;
@@ -18,3 +21,4 @@ pub use error::{Error, ErrorKind};
 pub use options::{Mode, Options};
 pub use owner::Owner;
 pub use standby::Standby;
+pub use status::Status;

@@ -9,13 +9,16 @@ use lunkeep_common::login::{ChapSecret, DigestPolicy};
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::TargetAddress;
 use lunkeep_common::text::url::{self, Url};
+use tokio::sync::watch;
 
+use super::claim_set::{ClaimSet, Turn};
 use super::disk::Backend;
 use super::login::{self, Claimant, Login, Secret};
-use super::{Claim, Disk, Error, ErrorKind, Owner, Standby};
+use super::{Claim, Disk, Error, ErrorKind, Owner, Standby, Status};
 use crate::block::multipath::MultipathSettings;
-use crate::cluster::claim::driver::{ClaimOptions, Claimed, DiskLayout};
-use crate::cluster::claim::{self, NodeId};
+use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, DiskLayout};
+use crate::cluster::claim::{self, Failure, NodeId};
+use crate::limits::LUNS_OF_GROUP_MAX;
 
 /// The maximum value of a timeout option. The command line has the same limit.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
@@ -55,15 +58,31 @@ pub enum Mode {
 pub struct Options {
     /// The error from the first invalid setting, which is returned when the LUN is opened.
     error: Option<Error>,
-    urls: Vec<Url>,
-    portals: Vec<TargetAddress>,
+    disks: Vec<Paths>,
     login: Login,
     path_timeout: Option<Duration>,
     node: Option<NodeId>,
     cluster: NonZeroU16,
     mode: Mode,
     claim: ClaimOptions,
-    standby_timeout: Duration,
+    pub(super) standby_timeout: Duration,
+    allow_overlap: bool,
+}
+
+/// The ways to reach one LUN.
+#[derive(Clone, Debug)]
+struct Paths {
+    url: Url,
+    other_urls: Vec<Url>,
+    portals: Vec<TargetAddress>,
+}
+
+impl Paths {
+    /// The URLs, followed by a copy of the first for each fallback portal.
+    fn all(&self) -> impl Iterator<Item = Url> {
+        let fallbacks = self.portals.iter().map(|portal| Url { portal: portal.clone(), ..self.url.clone() });
+        [self.url.clone()].into_iter().chain(self.other_urls.iter().cloned()).chain(fallbacks)
+    }
 }
 
 impl Options {
@@ -72,8 +91,7 @@ impl Options {
     pub fn new(url: &str) -> Self {
         let options = Self {
             error: None,
-            urls: Vec::new(),
-            portals: Vec::new(),
+            disks: Vec::new(),
             login: Login::default(),
             path_timeout: None,
             node: None,
@@ -81,8 +99,24 @@ impl Options {
             mode: Mode::default(),
             claim: ClaimOptions::default(),
             standby_timeout: Claimed::STANDBY_TIMEOUT,
+            allow_overlap: false,
         };
-        options.path(url)
+        options.disk(url)
+    }
+
+    /// Adds another LUN, on any target, which is claimed together with the first: see [`Claim::disks`]. Nodes
+    /// may list their disks in any order. [`path`](Self::path) and [`portal`](Self::portal) apply to the disk
+    /// that was added last.
+    pub fn disk(self, url: &str) -> Self {
+        let url = match self.disks.len() {
+            LUNS_OF_GROUP_MAX.. => {
+                Err(Error::invalid(format!("a claim has at most {LUNS_OF_GROUP_MAX} disks")))
+            }
+            _ => parse(url),
+        };
+        self.set(url, |options, url| {
+            options.disks.push(Paths { url, other_urls: Vec::new(), portals: Vec::new() });
+        })
     }
 
     /// Adds the URL of another path to the same LUN, in any portal group.
@@ -90,15 +124,14 @@ impl Options {
     /// A [`Disk`] uses all paths at once. A [`Claim`] uses one path at a time, and its URLs may differ only
     /// in the portal.
     pub fn path(self, url: &str) -> Self {
-        let url = url::parse(url).map_err(|error| Error::invalid(format!("invalid URL: {error}")));
-        self.set(url, |options, url| options.urls.push(url))
+        self.set_last_disk(parse(url), |disk, url| disk.other_urls.push(url))
     }
 
     /// Adds a fallback portal, `host[:port]`. For a `Disk` without a claim, it must be in the same portal
     /// group as the URL's portal.
     pub fn portal(self, portal: &str) -> Self {
         let portal = url::portal(portal).map_err(|error| Error::new(ErrorKind::InvalidInput, error));
-        self.set(portal, |options, portal| options.portals.push(portal))
+        self.set_last_disk(portal, |disk, portal| disk.portals.push(portal))
     }
 
     /// The directory that stores this node's initiator name and ISIDs. It is created if missing, and must
@@ -119,7 +152,7 @@ impl Options {
     }
 
     /// Selects which of this node's ISIDs to log in with, by its number (the "path slot"), 0 to 255.
-    /// Additional paths use the following numbers. By default a [`Disk`] uses the first free ISID, and a
+    /// Additional paths and disks use the following numbers. By default a [`Disk`] uses the first free ISID, and a
     /// `Claim` gets a dedicated ISID.
     pub fn slot(mut self, slot: u16) -> Self {
         self.login.slot = Some(slot);
@@ -190,6 +223,13 @@ impl Options {
         self.set(node, |options, node| options.node = Some(node))
     }
 
+    /// What targets call this node in their logs and status while it claims a LUN. The default is the host
+    /// name and the [node number](Self::node), unless you have chosen an initiator name.
+    pub fn node_name(mut self, name: impl Into<String>) -> Self {
+        self.login.node_name = Some(name.into());
+        self
+    }
+
     /// The nonzero number that identifies the cluster in reservation keys. All nodes of the cluster must use
     /// the same value. The default is `0x1ee7`.
     pub fn cluster(self, tag: u16) -> Self {
@@ -229,7 +269,8 @@ impl Options {
         self
     }
 
-    /// How long a [`Standby`] waits for the owner's next heartbeat. The default is 2 seconds, and the minimum
+    /// How long a [`Standby`] waits for the owner's next heartbeat. It also sets the length of the
+    /// [lease](Claim::lease), so all nodes must use the same value. The default is 2 seconds, and the minimum
     /// 250 ms.
     pub fn standby_timeout(self, timeout: Duration) -> Self {
         let min = Claimed::STANDBY_TIMEOUT_MIN;
@@ -242,6 +283,13 @@ impl Options {
         self.set(timeout, |options, timeout| options.standby_timeout = timeout)
     }
 
+    /// Turns the [lease](Claim::lease) off, for a service that acts only through its disks. A takeover then
+    /// returns as soon as the old owner is fenced, even if its program is still running.
+    pub fn allow_overlap(mut self, allowed: bool) -> Self {
+        self.allow_overlap = allowed;
+        self
+    }
+
     /// How long [`standby`](Self::standby), [`acquire`](Self::acquire) and [`take_over`](Self::take_over)
     /// retry their first login while the target is unreachable or temporarily refuses it. `Duration::MAX`
     /// waits indefinitely. The default is zero: each portal is tried once.
@@ -252,19 +300,21 @@ impl Options {
 
     /// Opens the LUN without claiming it. With several paths, requests go to the least busy one.
     pub async fn open(&self) -> Result<Disk, Error> {
-        let url = self.url()?;
+        let [disk] = self.disks()? else {
+            return Err(Error::invalid("several disks can only be claimed; open each with its own options"));
+        };
         let path_timeout = self.path_timeout.unwrap_or(Duration::from_secs(login::PATH_TIMEOUT));
-        if self.urls.len() == 1 {
-            let (lun, _) = self.login.clone().open_lun(url, &self.portals, 0, path_timeout).await?;
+        if disk.other_urls.is_empty() {
+            let (lun, _) = self.login.clone().open_lun(&disk.url, &disk.portals, 0, path_timeout).await?;
             return Ok(Disk::new(Backend::Lun(lun)));
         }
-        let paths: Vec<_> = self.all_paths(url).zip(0..).collect();
+        let paths: Vec<_> = disk.all().zip(0..).collect();
         let settings = MultipathSettings { limits: self.login.limits(path_timeout), ..Default::default() };
         Ok(Disk::new(Backend::Multipath(self.login.clone().open_paths(&paths, settings).await?)))
     }
 
     /// Claims the LUN if it is unreserved or its last owner gave it up with `Claim::park`. Otherwise fails
-    /// with [`ErrorKind::Busy`].
+    /// with [`ErrorKind::Busy`], and parks the disks that it has already claimed.
     ///
     /// If the target becomes unreachable or the future is dropped, the LUN may stay reserved for this node.
     /// The leftover reservation does not prevent this node from claiming the LUN again.
@@ -272,29 +322,37 @@ impl Options {
         self.claim_from(None).await
     }
 
-    /// Fences `owner`, even if it is still running, and claims the LUN. Fails with [`ErrorKind::Busy`] if a
-    /// newer claim has replaced `owner` in the meantime.
+    /// Fences `owner`, even if it is still running, claims the LUNs, and waits until its
+    /// [lease](Claim::lease) has ended. Fails with [`ErrorKind::Busy`] if a newer claim has replaced `owner`
+    /// in the meantime, or another node has one of the disks.
     pub async fn take_over(&self, owner: Owner) -> Result<Claim, Error> {
         self.claim_from(Some(owner)).await
     }
 
     /// Logs in as a standby. Not available in [`Mode::Shared`].
     pub async fn standby(&self) -> Result<Standby, Error> {
-        let (claimed, path_timeout) = self.open_claimed(true).await?;
-        Ok(Standby { claimed, timeout: self.standby_timeout, path_timeout })
+        self.standby_with(watch::Sender::default()).await
     }
 
-    /// Tries once to claim the LUN, fencing `owner` if given. The attempt is limited to the request timeout,
-    /// because it would otherwise wait indefinitely for an unreachable target.
+    pub(super) async fn standby_with(&self, status: watch::Sender<Status>) -> Result<Standby, Error> {
+        Ok(Standby { set: self.open_set(true, status.clone()).await?, options: self.clone(), status })
+    }
+
+    /// How long a claim's requests wait for an unreachable target.
+    pub(super) fn claim_path_timeout(&self, heartbeat: bool) -> Duration {
+        self.path_timeout.unwrap_or(login::claim_path_timeout(heartbeat))
+    }
+
+    /// Tries once to claim the LUNs, fencing `owner` if given. The attempt has a time limit, because it would
+    /// otherwise wait indefinitely for an unreachable target.
     async fn claim_from(&self, owner: Option<Owner>) -> Result<Claim, Error> {
-        let (claimed, path_timeout) = self.open_claimed(self.claim.heartbeat).await?;
+        let set = self.open_set(self.claim.heartbeat, watch::Sender::default()).await?;
+        let path_timeout = self.claim_path_timeout(self.claim.heartbeat);
         let attempt = async {
-            match owner {
-                Some(owner) => claimed.take_over(owner.departure()).await,
-                None => claimed.acquire().await,
-            }
+            let epoch = set.take(|turn| claim_in_turn(turn, owner)).await?;
+            set.ready().await.map(|()| epoch)
         };
-        let limit = self.login.limits(path_timeout).request;
+        let limit = self.login.limits(path_timeout).request + self.standby_timeout;
         let limited = async {
             let Ok(result) = tokio::time::timeout(limit, attempt).await else {
                 let message = format!(
@@ -304,14 +362,12 @@ impl Options {
             };
             Ok(result?)
         };
-        Claim::establish(&claimed, path_timeout, limited).await
+        Claim::establish(&set, path_timeout, limited).await
     }
 
-    /// Logs in to the target. Returns a handle with which the LUN can then be claimed, and how long requests
-    /// wait for an unreachable target.
-    async fn open_claimed(&self, heartbeat: bool) -> Result<(Claimed, Duration), Error> {
-        let path_timeout = self.path_timeout.unwrap_or(login::claim_path_timeout(heartbeat));
-        let url = self.url()?;
+    /// Logs in to the LUNs without claiming them.
+    async fn open_set(&self, heartbeat: bool, status: watch::Sender<Status>) -> Result<ClaimSet, Error> {
+        let disks = self.disks()?;
         let mode = match self.mode {
             Mode::Exclusive => claim::Mode::Exclusive { fence_reads: true },
             Mode::OpenReads => claim::Mode::Exclusive { fence_reads: false },
@@ -324,29 +380,36 @@ impl Options {
                 })?,
             },
         };
-        if self.urls.iter().any(|other| Url { portal: url.portal.clone(), ..other.clone() } != *url) {
-            return Err(Error::invalid(
-                "all paths of a claim must have the same target, LUN and credentials",
-            ));
-        }
         let claimant = Claimant { cluster: self.cluster, node: self.node, mode };
-        let mut config = self.login.claimed_lun(url, path_timeout, claimant).await?;
-        config.lun.portals = self.all_paths(url).map(|path| path.portal).collect();
-        Ok((Claimed::open_with(config, ClaimOptions { heartbeat, ..self.claim }).await?, path_timeout))
-    }
-
-    /// Returns the first URL, or an error if any setting was invalid.
-    fn url(&self) -> Result<&Url, Error> {
-        match (&self.error, self.urls.first()) {
-            (Some(error), _) => Err(error.clone()),
-            (None, url) => url.ok_or_else(|| Error::invalid("no URL was given")),
+        let path_timeout = self.claim_path_timeout(heartbeat);
+        let mut configs = Vec::new();
+        for (disk, index) in disks.iter().zip(0..) {
+            let url = &disk.url;
+            if disk.other_urls.iter().any(|other| Url { portal: url.portal.clone(), ..other.clone() } != *url)
+            {
+                return Err(Error::invalid(
+                    "all paths of a claim must have the same target, LUN and credentials",
+                ));
+            }
+            let mut config = self.login.claimed_lun(url, index, path_timeout, claimant).await?;
+            config.lun.portals = disk.all().map(|path| path.portal).collect();
+            configs.push(config);
         }
+        let lease_timeout = (!self.allow_overlap).then_some(self.standby_timeout);
+        Ok(ClaimSet::open(configs, &ClaimOptions { heartbeat, lease_timeout, ..self.claim }, status).await?)
     }
 
-    /// The configured URLs, followed by a copy of `first` for each fallback portal.
-    fn all_paths(&self, first: &Url) -> impl Iterator<Item = Url> {
-        let fallbacks = self.portals.iter().map(|portal| Url { portal: portal.clone(), ..first.clone() });
-        self.urls.iter().cloned().chain(fallbacks)
+    /// Returns the disks, of which there is at least one, or an error if any setting was invalid.
+    fn disks(&self) -> Result<&[Paths], Error> {
+        self.error.clone().map_or(Ok(&self.disks), Err)
+    }
+
+    fn set_last_disk<T>(self, value: Result<T, Error>, apply: impl FnOnce(&mut Paths, T)) -> Self {
+        self.set(value, |options, value| {
+            if let Some(disk) = options.disks.last_mut() {
+                apply(disk, value);
+            }
+        })
     }
 
     fn set<T>(mut self, value: Result<T, Error>, apply: impl FnOnce(&mut Self, T)) -> Self {
@@ -356,6 +419,25 @@ impl Options {
         }
         self
     }
+}
+
+/// Claims one disk of a set, fencing `owner` if given.
+async fn claim_in_turn(turn: Turn<'_>, owner: Option<Owner>) -> Result<u32, ClaimError> {
+    let Some(owner) = owner else { return turn.disk().acquire().await };
+    if turn.is_first() {
+        return turn.take_over(owner.departure()).await;
+    }
+    // Each disk counts its own epochs, so the owner has another key here.
+    let result = turn.disk().acquire().await;
+    let Err(ClaimError::Failed(Failure::Busy { holder })) = result else { return result };
+    let holder = holder.map_or(Owner::ALL, Owner);
+    let same_node =
+        owner.node().is_some() && (holder.cluster(), holder.node()) == (owner.cluster(), owner.node());
+    if holder == owner || same_node { turn.take_over(holder.departure()).await } else { result }
+}
+
+fn parse(url: &str) -> Result<Url, Error> {
+    url::parse(url).map_err(|error| Error::invalid(format!("invalid URL: {error}")))
 }
 
 fn bounded(name: &str, timeout: Duration) -> Result<Duration, Error> {
@@ -370,7 +452,7 @@ fn bounded(name: &str, timeout: Duration) -> Result<Duration, Error> {
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
-            .field("paths", &self.urls)
+            .field("disks", &self.disks)
             .field("login", &self.login)
             .field("node", &self.node)
             .field("cluster", &self.cluster)

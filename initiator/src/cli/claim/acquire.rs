@@ -1,4 +1,4 @@
-//! Claims the LUN for the `claim` subcommand: immediately, after waiting, as a standby or by force. Also
+//! Claims the LUNs for the `claim` subcommand: immediately, after waiting, as a standby or by force. Also
 //! builds the error messages for a LUN that is in use.
 
 use std::time::Duration;
@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::super::failure::{Exit, Failure};
 use super::Arguments;
 use super::report::Reporter;
+use crate::api::claim_set::{ClaimSet, Turn};
 use crate::cluster::claim::driver::{ClaimError, Claimed};
 use crate::cluster::claim::{self, ClaimKey, EvictionProof, Evidence, Holder, KeyKind, View, named};
 
@@ -26,23 +27,45 @@ const FAILURES_MAX: u32 = 8;
 /// The maximum number of nodes listed in a message.
 const NAMED_MAX: usize = 8;
 
-/// Claims the LUN, honouring `--standby`, `--wait`, `--force` and `--migrate`. Returns the claim's epoch.
+/// Claims the LUNs, honouring `--standby`, `--wait`, `--force` and `--migrate`. Returns the claim's epoch.
 pub(super) async fn acquire(
     arguments: &Arguments,
-    lun: &Claimed,
+    set: &ClaimSet,
     reporter: &Reporter,
 ) -> Result<u32, Failure> {
+    let about = |index| match set.disks() {
+        [_] => reporter.clone(),
+        _ => reporter.about(arguments.label(index)),
+    };
     if arguments.standby {
-        return Ok(lun.stand_by_with(arguments.standby_timeout(), |event| reporter.standby(event)).await?);
+        return Ok(set
+            .stand_by(arguments.standby_timeout(), |index, event| about(index).standby(event))
+            .await?);
     }
     let until = arguments.wait.map(|seconds| Instant::now() + Duration::from_secs(seconds.into()));
+    set.take(|turn| {
+        let reporter = about(turn.index());
+        async move {
+            acquire_one(arguments, &turn, until, &reporter).await.map_err(|failure| reporter.label(failure))
+        }
+    })
+    .await
+}
+
+async fn acquire_one(
+    arguments: &Arguments,
+    turn: &Turn<'_>,
+    until: Option<Instant>,
+    reporter: &Reporter,
+) -> Result<u32, Failure> {
+    let lun = turn.disk();
     let (mut victim, mut forced, mut failures, mut waits) = (None, 0, 0, false);
     loop {
         let attempt = async {
             match victim.take() {
                 Some(key) => {
                     let evidence = Evidence::Operator { reason: "claim --force".into() };
-                    lun.take_over(EvictionProof::new(key, evidence)).await
+                    turn.take_over(EvictionProof::new(key, evidence)).await
                 }
                 None if arguments.migrate => lun.migrate().await,
                 None => lun.acquire().await,

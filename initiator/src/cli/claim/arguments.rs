@@ -7,16 +7,19 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, ValueEnum};
 use lunkeep_common::text::TargetAddress;
+use tokio::sync::watch;
 
-use super::super::argument::{RedactingParser, seconds};
+use super::super::argument::{self, RedactingParser, seconds};
 use super::super::connection::ConnectionArguments;
 use super::super::failure::{Exit, Failure};
 use super::super::signals::Signals;
 use super::super::{size, url};
-use crate::api::login::{self, Claimant};
+use crate::api::claim_set::ClaimSet;
+use crate::api::login::{self, Claimant, Login};
 use crate::block::BlockDevice as _;
 use crate::cluster::claim::driver::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{Mode, NodeId};
+use crate::limits::LUNS_OF_GROUP_MAX;
 use crate::node_daemon::settings::tag_of;
 
 /// The default cluster tag.
@@ -27,12 +30,14 @@ const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}{after-help
 const EXAMPLES: &str = "\
 Examples:
   lunkeep-initiator claim $URL --standby -- ./service    on each node: one runs it, the others wait
+  lunkeep-initiator claim data=$URL1 log=$URL2 --standby -- ./service
   lunkeep-initiator claim $URL --device /dev/lunkeep/db -- mkfs.ext4 /dev/lunkeep/db
   lunkeep-initiator claim $URL --status";
 
 const NOTES: &str = "\
 COMMAND must access the LUN over NBD or through --device; any other session gets RESERVATION CONFLICT. NBD_SOCKET is the Unix socket, and NBD_URI \
 its URI for qemu, nbdcopy and nbd-client. LUNKEEP_DEVICE is the path of --device, LUNKEEP_EPOCH is the claim's epoch and LUNKEEP_KEY its reservation key.
+With several LUNs, these describe the first. Each LUN has NBD_SOCKET_NAME, NBD_URI_NAME and LUNKEEP_DEVICE_NAME, and LUNKEEP_LUNS lists the names.
 
 Exit codes:
   COMMAND's  COMMAND exited, and the LUN was flushed and parked
@@ -48,9 +53,12 @@ If COMMAND uses the same codes, the events of --json tell them apart.";
 #[command(group = ArgGroup::new("takeover").args(["standby", "force"]))]
 #[command(group = ArgGroup::new("task").args(["status", "release", "migrate"]).conflicts_with_all(["command", "socket", "device", "standby", "early", "layout"]))]
 pub(in super::super) struct Arguments {
-    /// iscsi://[user[%password]@]host[:port]/target/lun
-    #[arg(value_parser = RedactingParser(url::parse))]
-    pub(super) url: url::Url,
+    /// iscsi://[user[%password]@]host[:port]/target/lun; several are claimed as one
+    ///
+    /// NAME=URL names a LUN in COMMAND's environment, in capitals; the default is its position, from 0. env:VARIABLE
+    /// takes the URL from the environment.
+    #[arg(value_name = "URL", required = true, value_parser = RedactingParser(disk))]
+    pub(super) disks: Vec<DiskArgument>,
     /// Who else may access the LUN.
     #[arg(long, value_name = "MODE", default_value = "exclusive")]
     #[arg(help_heading = "Disk")]
@@ -110,13 +118,17 @@ pub(in super::super) struct Arguments {
     #[arg(long, value_name = "N", value_parser = node)]
     #[arg(help_heading = "Failover")]
     node: Option<NodeId>,
+    /// Name of this node in the target's log and status [default: the host name].
+    #[arg(long, value_name = "NAME")]
+    #[arg(help_heading = "Failover", hide_short_help = true)]
+    node_name: Option<String>,
     /// Tag that identifies the cluster in reservation keys, 1 to ffff, or the name of a cluster with the
     /// default tag. Nodes need the same tag to share a LUN or to take it over from each other.
     #[arg(long, value_name = "HEX|NAME", default_value = CLUSTER, value_parser = tag_or_name)]
     #[arg(help_heading = "Failover", hide_short_help = true)]
     cluster: NonZeroU16,
     /// Additional portal of the target, in any portal group; may be repeated. The claim moves to this portal
-    /// if the current path fails or ALUA prefers this portal.
+    /// if the current path fails or ALUA prefers this portal. It applies to the URLs with the first URL's portal.
     #[arg(long = "portal", value_name = "HOST[:PORT]", value_parser = url::portal)]
     #[arg(help_heading = "Failover", hide_short_help = true)]
     portals: Vec<TargetAddress>,
@@ -133,21 +145,44 @@ pub(in super::super) struct Arguments {
     #[command(flatten)]
     pub(super) supervision: super::supervision::SupervisionArguments,
     /// Unix socket for NBD, created with mode 0600 [default: in a temporary directory]. Without COMMAND, the claim is held until SIGINT
-    /// or SIGTERM.
+    /// or SIGTERM. Give it once for each URL.
     #[arg(long, value_name = "PATH")]
     #[arg(help_heading = "Disk", hide_short_help = true)]
-    pub(super) socket: Option<PathBuf>,
+    pub(super) socket: Vec<PathBuf>,
     /// Provide a block device, with PATH as a link to it.
     ///
-    /// Needs root, and kernel NBD or nbdfuse. Without COMMAND, the claim is held until SIGINT or SIGTERM.
+    /// Needs root, and kernel NBD or nbdfuse. Without COMMAND, the claim is held until SIGINT or SIGTERM. Give it
+    /// once for each URL.
     #[arg(long, value_name = "PATH", conflicts_with = "early")]
     #[arg(help_heading = "Disk")]
-    pub(super) device: Option<PathBuf>,
+    pub(super) device: Vec<PathBuf>,
+    /// Unix socket that reports the owner, pauses and the lease as lines of JSON. COMMAND gets it in LUNKEEP_STATUS_SOCKET.
+    #[arg(long, value_name = "PATH", conflicts_with = "task", value_parser = |path: &str| std::path::absolute(path))]
+    #[arg(help_heading = "Failover", hide_short_help = true)]
+    pub(super) status_socket: Option<PathBuf>,
     #[command(flatten)]
     pub(super) connection: ConnectionArguments,
     /// The command to run while this node owns the LUN.
     #[arg(last = true, value_name = "COMMAND")]
     pub(super) command: Vec<OsString>,
+}
+
+/// `[NAME=]URL`.
+#[derive(Clone, Debug)]
+pub(super) struct DiskArgument {
+    /// As the suffix of an environment variable.
+    name: Option<String>,
+    pub(super) url: url::Url,
+}
+
+fn disk(text: &str) -> Result<DiskArgument, argument::UrlArgumentError> {
+    let is_name =
+        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    let named = text.split_once('=').filter(|(name, _)| is_name(name));
+    Ok(DiskArgument {
+        name: named.map(|(name, _)| name.to_ascii_uppercase().replace(['-', '.'], "_")),
+        url: argument::url(named.map_or(text, |(_, url)| url))?,
+    })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -219,8 +254,40 @@ impl Arguments {
         self.patience.map_or(login::claim_path_timeout(self.standby), Duration::from_secs)
     }
 
-    /// Logs in without claiming anything.
-    pub(super) async fn open(&self) -> Result<Claimed, Failure> {
+    /// The name of the disk at `index`, as the suffix of its environment variables.
+    pub(super) fn name(&self, index: usize) -> String {
+        self.disks[index].name.clone().unwrap_or_else(|| index.to_string())
+    }
+
+    /// The name with which messages tell the disks apart, if there are several.
+    pub(super) fn label(&self, index: usize) -> Option<String> {
+        (self.disks.len() > 1).then(|| self.name(index))
+    }
+
+    /// Checks the list of disks, and the flags that are given for each.
+    pub(super) fn check_disks(&self) -> Result<(), Failure> {
+        let count = self.disks.len();
+        if count > LUNS_OF_GROUP_MAX {
+            return Err(Failure::usage(format!("a claim has at most {LUNS_OF_GROUP_MAX} LUNs")));
+        }
+        let names: Vec<_> = (0..count).map(|index| self.name(index)).collect();
+        if let Some(index) = (0..count).find(|&index| names[..index].contains(&names[index])) {
+            let name = &names[index];
+            return Err(Failure::usage(format!(
+                "two LUNs have the name {name}; give each its own with NAME=URL"
+            )));
+        }
+        for (flag, paths) in [("--socket", &self.socket), ("--device", &self.device)] {
+            let repeats = (0..paths.len()).any(|index| paths[..index].contains(&paths[index]));
+            if repeats || ![0, count].contains(&paths.len()) {
+                return Err(Failure::usage(format!("give {flag} once for each URL, with different paths")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Logs in to `disks` without claiming anything.
+    pub(super) async fn open(&self, disks: &[DiskArgument]) -> Result<ClaimSet, Failure> {
         if self.standby && self.mode == ModeArgument::Shared {
             return Err(Failure::usage(
                 "--standby needs a single owner; it cannot be used with --mode shared",
@@ -241,28 +308,35 @@ impl Arguments {
         options.wait_for_target = wait_for_target;
         options.replay_buffer = self.replay_buffer;
         options.lease_timeout = super::supervision::lease_timeout(self);
-        let config = self.config().await?;
-        let lun = tokio::select! {
-            lun = Claimed::open_with(config, options) => lun?,
+        let configs = self.configs(disks).await?;
+        let set = tokio::select! {
+            set = ClaimSet::open(configs, &options, watch::Sender::default()) => set?,
             failure = interruption(), if self.wait_for_target.is_some() => return Err(failure),
         };
-        if self.early && lun.geometry().size == 0 {
-            lun.close().await;
+        if self.early && set.disks().iter().any(|lun| lun.geometry().size == 0) {
+            set.close().await;
             let message = "--early needs the LUN's size, which this target tells only the owner of an exclusive claim; use --mode open-reads on all nodes";
             return Err(Failure { exit: Exit::Conflict, message: message.into() });
         }
-        Ok(lun)
+        Ok(set)
     }
 
-    async fn config(&self) -> Result<ClaimedConfig, Failure> {
+    async fn configs(&self, disks: &[DiskArgument]) -> Result<Vec<ClaimedConfig>, Failure> {
         let mode = match self.mode {
             ModeArgument::Exclusive => Mode::Exclusive { fence_reads: true },
             ModeArgument::OpenReads => Mode::Exclusive { fence_reads: false },
             ModeArgument::Shared => Mode::Shared { incarnation: getrandom::u32()? },
         };
         let claimant = Claimant { cluster: self.cluster, node: self.node, mode };
-        let mut config = self.connection.login().claimed_lun(&self.url, 0, self.patience(), claimant).await?;
-        config.lun.portals.extend_from_slice(&self.portals);
-        Ok(ClaimedConfig { early: self.early, ..config })
+        let login = Login { node_name: self.node_name.clone(), ..self.connection.login() };
+        let mut configs = Vec::new();
+        for (DiskArgument { url, .. }, index) in disks.iter().zip(0..) {
+            let mut config = login.claimed_lun(url, index, self.patience(), claimant).await?;
+            if url.portal == self.disks[0].url.portal {
+                config.lun.portals.extend_from_slice(&self.portals);
+            }
+            configs.push(ClaimedConfig { early: self.early, ..config });
+        }
+        Ok(configs)
     }
 }

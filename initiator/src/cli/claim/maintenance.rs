@@ -7,18 +7,19 @@ use super::super::failure::Failure;
 use super::acquire::{acquire, unanswered};
 use super::report::Reporter;
 use super::{Arguments, ENDING};
+use crate::api::claim_set::ClaimSet;
 use crate::block::BlockDevice as _;
-use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{Holder, Phase};
 
-pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
-    let reporter = Reporter { json: arguments.connection.json };
-    let lun = arguments.open().await?;
+/// Releases or migrates the disk at `index`.
+pub(super) async fn run(arguments: &Arguments, index: usize, reporter: &Reporter) -> Result<(), Failure> {
+    let set = arguments.open(&arguments.disks[index..=index]).await?;
+    let lun = set.first();
     let task = async {
         if arguments.release {
-            release(arguments, &lun, &reporter).await
+            release(arguments, &set, reporter).await
         } else {
-            migrate(arguments, &lun, &reporter).await
+            migrate(arguments, &set, reporter).await
         }
     };
     let limit = arguments.patience() + std::time::Duration::from_secs(arguments.wait.unwrap_or(0).into());
@@ -33,20 +34,22 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     result
 }
 
-async fn release(arguments: &Arguments, lun: &Claimed, reporter: &Reporter) -> Result<(), Failure> {
+async fn release(arguments: &Arguments, set: &ClaimSet, reporter: &Reporter) -> Result<(), Failure> {
+    let lun = set.first();
     // If the reservation cannot be read, try to claim the LUN anyway. `acquire` then reports the error. With
     // --force, it instead recovers from PERSISTENT RESERVATION INFORMATION LOST.
     let free = lun.look().await.is_ok_and(|view| view.holder == Holder::None && view.keys.is_empty());
     if !free {
-        acquire(arguments, lun, reporter).await?;
+        acquire(arguments, set, reporter).await?;
         lun.release().await?;
     }
     reporter.released(!free);
     Ok(())
 }
 
-async fn migrate(arguments: &Arguments, lun: &Claimed, reporter: &Reporter) -> Result<(), Failure> {
-    let epoch = acquire(arguments, lun, reporter).await?;
+async fn migrate(arguments: &Arguments, set: &ClaimSet, reporter: &Reporter) -> Result<(), Failure> {
+    let lun = set.first();
+    let epoch = acquire(arguments, set, reporter).await?;
     let size = lun.geometry().size;
     lun.park().await?;
     reporter.migrated(epoch, size);

@@ -1,17 +1,41 @@
 //! Reports the progress of `claim`: notes on standard error, or one JSON event per line on standard output.
 
-use std::path::Path;
-
 use lunkeep_common::claim_format::KeyFlags;
 use lunkeep_common::scsi::persistent::Key;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
+use super::super::failure::Failure;
 use super::super::output;
-use crate::cluster::claim::driver::StandbyEvent;
+use crate::cluster::claim::driver::{StandbyEvent, Status};
 use crate::cluster::claim::{ClaimKey, KeyKind, named};
 
+#[derive(Clone)]
 pub(super) struct Reporter {
-    pub(super) json: bool,
+    json: bool,
+    /// The one of several disks that the reports are about.
+    disk: Option<String>,
+}
+
+/// How COMMAND reaches one disk.
+pub(super) struct Access {
+    pub(super) name: String,
+    pub(super) status: watch::Receiver<Status>,
+    pub(super) socket: String,
+    pub(super) uri: String,
+    pub(super) device: Option<String>,
+}
+
+impl Access {
+    fn json(&self) -> Value {
+        let own = self.status.borrow().key.unwrap_or_default();
+        let mut fields =
+            json!({ "key": own.to_string(), "layout": layout(own), "socket": self.socket, "uri": self.uri });
+        if let Some(device) = &self.device {
+            fields["device"] = device.as_str().into();
+        }
+        fields
+    }
 }
 
 /// A reservation key and its decoded fields as JSON.
@@ -47,11 +71,32 @@ const fn kind(kind: KeyKind) -> &'static str {
 }
 
 impl Reporter {
+    pub(super) const fn new(json: bool) -> Self {
+        Self { json, disk: None }
+    }
+
+    pub(super) const fn about(&self, disk: Option<String>) -> Self {
+        Self { json: self.json, disk }
+    }
+
+    /// Names the disk in the message of `failure`.
+    pub(super) fn label(&self, failure: Failure) -> Failure {
+        Failure { message: self.labelled(failure.message), ..failure }
+    }
+
+    pub(super) fn labelled(&self, text: String) -> String {
+        self.disk.as_ref().map(|disk| format!("disk {disk}: {text}")).unwrap_or(text)
+    }
+
     fn say(&self, event: &Value, note: Option<String>) {
         if self.json {
+            let mut event = event.clone();
+            if let Some(disk) = &self.disk {
+                event["disk"] = disk.as_str().into();
+            }
             output::line(event);
         } else if let Some(note) = note {
-            output::note(note);
+            output::note(self.labelled(note));
         }
     }
 
@@ -102,23 +147,21 @@ impl Reporter {
 
     /// Reports that the claim was granted. Prints a human-readable note only if `loud` is set, which the
     /// caller does when there is no COMMAND.
-    pub(super) fn claimed(
-        &self,
-        epoch: u32,
-        own: Key,
-        (socket, uri): (&str, &str),
-        device: Option<&Path>,
-        loud: bool,
-    ) {
-        let mut event = json!({ "event": "claimed", "epoch": epoch, "key": own.to_string(), "layout": layout(own), "socket": socket, "uri": uri });
-        let device = device.map(|device| device.display().to_string());
-        if let Some(device) = &device {
-            event["device"] = device.as_str().into();
+    pub(super) fn claimed(&self, epoch: u32, disks: &[Access], loud: bool) {
+        let named = |disk: &Access| {
+            let mut fields = disk.json();
+            fields["name"] = disk.name.as_str().into();
+            fields
+        };
+        let mut event = json!({ "event": "claimed", "epoch": epoch });
+        if let (Some(event), Some(Value::Object(first))) =
+            (event.as_object_mut(), disks.first().map(Access::json))
+        {
+            event.extend(first);
         }
-        self.say(
-            &event,
-            loud.then(|| format!("claimed, epoch {epoch}: {}", device.as_deref().unwrap_or(uri))),
-        );
+        event["disks"] = disks.iter().map(named).collect();
+        let places: Vec<_> = disks.iter().map(|disk| disk.device.as_deref().unwrap_or(&disk.uri)).collect();
+        self.say(&event, loud.then(|| format!("claimed, epoch {epoch}: {}", places.join(" "))));
     }
 
     pub(super) fn doubtful(&self) {

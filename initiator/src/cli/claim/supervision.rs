@@ -6,6 +6,7 @@ use clap::Args;
 
 use super::super::job::{JobArguments, Limits};
 use super::arguments::{Arguments, standby_timeout};
+use crate::api::claim_set::ClaimSet;
 use crate::cluster::claim::driver::Claimed;
 
 #[derive(Debug, Args)]
@@ -25,10 +26,10 @@ pub(super) fn lease_timeout(arguments: &Arguments) -> Option<Duration> {
     job.lease_timeout(self_fence.flatten().unwrap_or_else(|| arguments.standby_timeout()))
 }
 
-pub(super) fn limits(arguments: &Arguments, lun: &Claimed) -> Limits {
+pub(super) fn limits(arguments: &Arguments, set: &ClaimSet) -> Limits {
     Limits {
         stall: Some(arguments.patience()),
-        leases: vec![lun.lease()],
+        leases: set.disks().iter().map(Claimed::lease).collect(),
         early: arguments.early,
         self_fence: arguments.supervision.self_fence.is_some(),
     }

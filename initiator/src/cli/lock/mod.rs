@@ -81,6 +81,9 @@ pub(super) struct Arguments {
     /// the initiator name].
     #[arg(long, value_name = "N", env = "LUNKEEP_NODE_ID", value_parser = claim::node)]
     node: Option<NodeId>,
+    /// Name of this node in the target's log and status [default: the host name].
+    #[arg(long, value_name = "NAME", env = "LUNKEEP_NODE")]
+    node_name: Option<String>,
     /// Another portal of the target; may be repeated.
     #[arg(long = "portal", value_name = "HOST[:PORT]", value_parser = url::portal)]
     portals: Vec<TargetAddress>,
@@ -166,7 +169,8 @@ impl Arguments {
     ) -> Result<Claimed, Failure> {
         let mode = ClaimMode::Shared { incarnation };
         let claimant = login::Claimant { cluster: self.cluster, node: self.node, mode };
-        let mut config = self.connection.login().claim_session(url, slot, claimant).await?;
+        let login = login::Login { node_name: self.node_name.clone(), ..self.connection.login() };
+        let mut config = login.claim_session(url, slot, claimant).await?;
         let lun = &mut config.lun;
         // Send a NOP-Out ping after only one second without traffic. A healthy session is rarely idle that
         // long, because a lock holder polls the target several times a second.

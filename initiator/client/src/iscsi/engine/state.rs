@@ -123,7 +123,7 @@ struct IdentityFile {
 const VERSION: u32 = 1;
 /// How many times to try locking the `.idle` file. Another process may hold the lock briefly to test it.
 const IDLE_LOCK_TRIES: u32 = 100;
-const PREFIX: &str = "iqn.2026-11.org.lunkeep:node-";
+pub(crate) const GENERATED_NAME_PREFIX: &str = "iqn.2026-11.org.lunkeep:node-";
 
 impl StateFolder {
     /// Opens the directory. If it is missing, it is created with a new identity.
@@ -339,8 +339,11 @@ fn create(folder: &Path, file: &Path) -> Result<(), StateError> {
     getrandom::fill(&mut random)?;
     let [a, b, c, rest @ ..] = random;
     let node = data_encoding::HEXLOWER.encode(&rest);
-    let identity =
-        IdentityFile { version: VERSION, initiator_name: format!("{PREFIX}{node}"), isid_seed: [a, b, c] };
+    let identity = IdentityFile {
+        version: VERSION,
+        initiator_name: format!("{GENERATED_NAME_PREFIX}{node}"),
+        isid_seed: [a, b, c],
+    };
     let write = || -> io::Result<()> {
         let mut temporary = tempfile::NamedTempFile::new_in(folder)?;
         serde_json::to_writer_pretty(&mut temporary, &identity)?;
@@ -370,7 +373,7 @@ mod tests {
         let first = StateFolder::open(&path).unwrap().take_slot(None).unwrap().identity().clone();
         let again = StateFolder::open(&path).unwrap().take_slot(None).unwrap().identity().clone();
         assert_eq!(first, again);
-        assert!(first.name.as_str().starts_with(PREFIX));
+        assert!(first.name.as_str().starts_with(GENERATED_NAME_PREFIX));
         assert_eq!(first.isid.0[0], 0x80, "type 10b, reserved bits zero");
         let other = tempfile::tempdir().unwrap();
         assert_ne!(StateFolder::open(other.path()).unwrap().name(), &first.name);

@@ -1,0 +1,185 @@
+//! The status of a claim or a standby, and the tasks that keep it up to date.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunkeep_common::name::{InitiatorPort, IscsiName};
+use lunkeep_common::scsi::persistent::{AnyTransportId, Key, TransportId};
+use parking_lot::Mutex;
+use tokio::sync::{broadcast, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::Owner;
+use crate::block::BlockDevice as _;
+use crate::cluster::claim::driver::Claimed;
+use crate::cluster::claim::{Event, Failure, Lease, Phase};
+use crate::iscsi::commands::PersistentReadFullStatus;
+use crate::tasks;
+
+/// The timeout for reading an owner's name. Another node's LUN reset can abort the read without a response.
+const NAME_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state of a [`Claim`](super::Claim) or a [`Standby`](super::Standby). It is the default once they are
+/// closed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Status {
+    /// This node has all disks, and the lease of the previous owner has ended.
+    pub owned: bool,
+    /// The node that had the disks when the target last answered, which may be this one.
+    pub owner: Option<Owner>,
+    /// The owner's iSCSI name, if the target reports it. See
+    /// [`Options::initiator_name`](super::Options::initiator_name).
+    pub owner_name: Option<String>,
+    /// Requests wait until the target confirms the claim.
+    pub paused: bool,
+    /// This node owns the disks, and its [lease](super::Claim::lease) has not run out.
+    pub leased: bool,
+    /// Every disk's target answers.
+    pub reachable: bool,
+}
+
+/// Publishes the status and the lease of a set of disks until it is closed or dropped.
+#[derive(Debug)]
+pub(super) struct Tracker {
+    shared: Arc<Shared>,
+    _tasks: JoinSet<()>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    disks: Vec<Claimed>,
+    own_name: IscsiName,
+    status: watch::Sender<Status>,
+    lease: watch::Sender<Lease>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The node that this one is waiting for, and its name.
+    other: Option<(Key, Option<String>)>,
+    /// Once set, `Shared::status` is left alone, because the next set may use it.
+    closed: bool,
+}
+
+impl Tracker {
+    pub(super) fn start(disks: &[Claimed], own_name: IscsiName, status: watch::Sender<Status>) -> Self {
+        let disks = disks.iter().map(Claimed::observer).collect();
+        let lease = watch::Sender::new(Lease::None);
+        let shared = Arc::new(Shared { disks, own_name, status, lease, state: Mutex::default() });
+        let mut tasks = JoinSet::new();
+        for disk in &shared.disks {
+            tasks.spawn(tasks::boxed(follow(shared.clone(), disk.clone(), disk.claim_events())));
+        }
+        shared.update(|_| {});
+        Self { shared, _tasks: tasks }
+    }
+
+    pub(super) fn status(&self) -> watch::Receiver<Status> {
+        self.shared.status.subscribe()
+    }
+
+    pub(super) fn lease(&self) -> watch::Receiver<Lease> {
+        self.shared.lease.subscribe()
+    }
+
+    /// Publishes a change without waiting for the tasks to notice it.
+    pub(super) fn refresh(&self) {
+        self.shared.update(|_| {});
+    }
+
+    pub(super) fn close(&self) {
+        self.shared.update(|state| state.closed = true);
+    }
+}
+
+impl Drop for Tracker {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl Shared {
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state.lock();
+        if state.closed {
+            return;
+        }
+        change(&mut state);
+        let (status, lease) = if state.closed { (Status::default(), Lease::None) } else { self.read(&state) };
+        publish(&self.lease, lease);
+        publish(&self.status, status);
+    }
+
+    fn read(&self, state: &State) -> (Status, Lease) {
+        let claims: Vec<_> = self.disks.iter().map(|disk| *disk.status().borrow()).collect();
+        let held = claims
+            .iter()
+            .all(|claim| matches!(claim.phase, Phase::Owned | Phase::Verifying | Phase::Draining));
+        let own = claims.first().and_then(|claim| claim.key).filter(|_| held);
+        let owner = own.map(|key| (key, Some(self.own_name.to_string()))).or_else(|| state.other.clone());
+        let owned = held && self.disks.iter().all(|disk| disk.predecessor_end() <= Instant::now());
+        let lease = self.disks.iter().map(|disk| *disk.lease().borrow()).min().unwrap_or(Lease::None);
+        let status = Status {
+            owned,
+            owner: owner.as_ref().map(|(key, _)| Owner(*key)),
+            owner_name: owner.and_then(|(_, name)| name),
+            paused: held && claims.iter().any(|claim| claim.phase == Phase::Verifying),
+            leased: owned && lease.is_valid(),
+            reachable: self.disks.iter().all(|disk| disk.lun().session().is_some()),
+        };
+        (status, lease)
+    }
+}
+
+fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|shown| std::mem::replace(shown, value) != *shown);
+}
+
+/// Updates the status whenever something happens to `disk`.
+async fn follow(shared: Arc<Shared>, disk: Claimed, mut events: broadcast::Receiver<Event>) {
+    let mut status = disk.status();
+    let mut lease = disk.lease();
+    let mut device_events = disk.events();
+    // The claim's task closes `status` when the LUN is closed or has failed.
+    while status.has_changed().is_ok() {
+        let now = Instant::now();
+        let lease_end = match *lease.borrow_and_update() {
+            Lease::Until(end) => Some(end),
+            Lease::None | Lease::Unlimited => None,
+        };
+        let next = lease_end.into_iter().chain([disk.predecessor_end()]).filter(|&end| end > now).min();
+        shared.update(|_| {});
+        tokio::select! {
+            _ = status.changed() => {}
+            Ok(()) = lease.changed() => {}
+            _ = device_events.recv() => {}
+            () = sleep_until(next.unwrap_or(now)), if next.is_some() => {}
+            event = events.recv() => match event {
+                Ok(Event::Failed(Failure::Busy { holder })) => {
+                    let key = holder.unwrap_or(Owner::ALL.0);
+                    if shared.state.lock().other.as_ref().is_none_or(|(known, _)| *known != key) {
+                        let name = name_of(&disk, key).await;
+                        shared.update(|state| state.other = Some((key, name)));
+                    }
+                }
+                Ok(Event::Owned { .. }) => shared.update(|state| state.other = None),
+                _ => {}
+            },
+        }
+    }
+    shared.update(|state| state.closed = true);
+}
+
+/// The name of the initiator that has registered `key`.
+async fn name_of(disk: &Claimed, key: Key) -> Option<String> {
+    let status = timeout(NAME_TIMEOUT, disk.lun().run(&PersistentReadFullStatus)).await.ok()?.ok()?;
+    match status.registrants.into_iter().find(|one| one.key == key)?.transport_id {
+        AnyTransportId::Iscsi(TransportId::Port(InitiatorPort { name, .. }) | TransportId::Device(name)) => {
+            Some(name.to_string())
+        }
+        AnyTransportId::Other(_) => None,
+    }
+}
