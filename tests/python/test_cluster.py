@@ -8,12 +8,19 @@ import subprocess
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import lunkeep
 import pytest
 
 A, B = b"a" * 4096, b"b" * 4096
 STANDBY = ["--standby", "--standby-timeout", "2"]
+SERVICE = """
+import lunkeep, signal
+service = lunkeep.Service()
+print(*(disk.size >> 20 for disk in service.disks), service.disk("log").size >> 20, flush=True)
+signal.pause()
+"""
 
 
 def has_ended(pidfd):
@@ -40,6 +47,7 @@ def test_paused_owner_cannot_write_when_it_resumes(lunkeep_disk):
     a.pause()
     with ThreadPoolExecutor() as pool:
         late = pool.submit(a.write, 0, A)
+        b.wait_for("claimed")
         b.write(0, B)
         a.resume()
         with pytest.raises(lunkeep.Error, match="node a: "):
@@ -121,6 +129,9 @@ def test_group_fails_over(lunkeep_target_factory, tmp_path, monkeypatch, subdire
         monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / subdirectory))
     target = lunkeep_target_factory()
     config = tmp_path / "cluster.toml"
+    service = tmp_path / "service.py"
+    service.write_text(SERVICE)
+    run = f"PYTHONPATH={Path(lunkeep.__file__).parents[1]} exec {sys.executable} {service}"
     (tmp_path / "cluster.secret").write_text("the secret of a test cluster")
     config.write_text(f"""
 cluster = "lab"
@@ -132,8 +143,8 @@ coordinator = [{{ url = "{target.add_disk(4 << 20).url}" }}]
 [[group]]
 name = "data"
 nodes = ["a", "b"]
-lun = [{{ url = "{target.disks[0].url}" }}]
-resource = [{{ name = "program", run = "exec sleep 600" }}]
+lun = [{{ name = "z", url = "{target.disks[0].url}" }}, {{ name = "log", url = "{target.add_disk(8 << 20).url}" }}]
+resource = [{{ name = "program", run = "{run}" }}]
 """)
     a, b = (target.start_node(node, config) for node in "ab")
     a.wait_for("online", group="data")
@@ -141,6 +152,7 @@ resource = [{{ name = "program", run = "exec sleep 600" }}]
     assert target.sessions("a")
     a.kill()
     b.wait_for("online", group="data")
+    b.wait_for("output", detail="64 8 8")
     assert json.loads(target.run_initiator("b", "cluster", "status", "--json").stdout)["groups"][0]["name"] == "data"
 
     again = target.start_node("a", config)

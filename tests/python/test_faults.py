@@ -7,6 +7,7 @@ import lunkeep
 import pytest
 
 A, B, ZEROS = b"a" * 4096, b"b" * 4096, bytes(4096)
+NO_LEASE = "--allow-overlap"  # Otherwise each claim waits for the lease of the killed one.
 CACHE = 16 << 20
 
 
@@ -33,7 +34,7 @@ def test_power_cut_loses_only_unflushed_writes(lunkeep_target_factory, format):
     disks = [target.disks[0], target.add_disk(8 << 20), target.add_disk(8 << 20, volatile_cache=None)]
     target.restart()
     for disk in disks:
-        a = disk.claim("a")
+        a = disk.claim("a", NO_LEASE)
         a.write(0, A)
         a.flush()
         a.write(4096, A, fua=True)
@@ -41,13 +42,14 @@ def test_power_cut_loses_only_unflushed_writes(lunkeep_target_factory, format):
         a.write(0, B)
         a.kill()
     target.power_cycle()
-    assert [disk.claim("a").read(0, 12288) for disk in disks] == [A + A + ZEROS, A + A + ZEROS, B + A + A]
+    contents = [disk.claim("a", NO_LEASE).read(0, 12288) for disk in disks]
+    assert contents == [A + A + ZEROS, A + A + ZEROS, B + A + A]
 
 
 @pytest.mark.lunkeep(volatile_cache=CACHE, block_size=4096)
 def test_seed_repeats_partial_loss(lunkeep_target, lunkeep_disk):
     def survivors(seed):
-        a = lunkeep_disk.claim("a")
+        a = lunkeep_disk.claim("a", NO_LEASE)
         a.write(0, ZEROS * 64, fua=True)
         a.write(0, A * 64)
         a.kill()
@@ -143,6 +145,7 @@ def test_isolated_owner_is_fenced(lunkeep_target, lunkeep_disk):
     lunkeep_target.isolate("a")
     with ThreadPoolExecutor() as pool:
         late = pool.submit(a.write, 0, A)
+        b.wait_for("claimed")
         b.write(0, B)
         lunkeep_target.heal("a")
         with pytest.raises(lunkeep.Error):

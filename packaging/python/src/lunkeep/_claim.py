@@ -1,65 +1,116 @@
-"""A claim in the background, and I/O through its NBD export (the NBD project's doc/proto.md)."""
+"""A claim in the background: its disks and its state."""
 
 from __future__ import annotations
 
 import os
-import socket
-import struct
-from typing import BinaryIO
+from collections.abc import Iterator
+from typing import Any
 
-from ._process import TIMEOUT, Process
+from ._nbd import BlockDevice, NotOwnerError
+from ._process import TIMEOUT, Process, poll
 from ._programs import Error
-
-_READ, _WRITE, _FLUSH = 0, 1, 3
-_FUA = 1
-_FIXED_NEWSTYLE_NO_ZEROES = 3
-_OPTION_EXPORT_NAME = 1
-_REQUEST_MAGIC = 0x25609513
-_CHUNK = 1 << 20  # Bytes in one request.
+from ._status import Status, Watcher
 
 
 class Claim(Process):
-    """A `lunkeep-initiator claim` in the background. I/O waits for the claim, and takes whole blocks."""
+    """A `lunkeep-initiator claim` in the background. Unless it owns the disks, I/O raises `NotOwnerError`."""
+
+    _status_socket = ""
+    _io_timeout: float | None = None
+    _disks: tuple[BlockDevice, ...] = ()
+    _watcher: Watcher | None = None
+
+    def __enter__(self) -> Claim:  # noqa: PYI034 (typing.Self needs Python 3.11)
+        return self
+
+    def __exit__(self, _: object, error: object, __: object) -> None:
+        if error is None:
+            self.close()
+        else:
+            self._leave()
+
+    @property
+    def disks(self) -> tuple[BlockDevice, ...]:
+        """In the order of the URLs."""
+        if not self._disks:
+            self._disks = tuple(self._device(disk["name"], disk["socket"]) for disk in self._grant()["disks"])
+        return self._disks
+
+    @property
+    def epoch(self) -> int:
+        """Higher for each later claim."""
+        return int(self._grant()["epoch"])
+
+    @property
+    def status(self) -> Status:
+        """The state now."""
+        return self._watch().status
+
+    def watch(self) -> Iterator[Status]:
+        """Yield the status now and after each change, until the claim ends."""
+        return self._watch().watch()
+
+    def wait_until_owner(self, timeout: float | None = None) -> bool:
+        """Wait until this node owns the disks, and return False if `timeout` seconds pass first."""
+        watcher = self._watch()
+        is_owner = watcher.wait_for(lambda status: status.is_owner, timeout).is_owner
+        if not is_owner and not watcher.has_ended:
+            return False
+        self._wait_until(lambda: self._find("claimed"), "claiming the LUN", TIMEOUT)
+        if not is_owner:
+            raise NotOwnerError(f"{self._description}: the claim has ended\n{self._messages()}".rstrip())
+        return True
 
     def read(self, offset: int, length: int) -> bytes:
-        """Read from the LUN as this node."""
-        starts = range(0, length, _CHUNK)
-        return b"".join(self._request(_READ, 0, offset + at, min(_CHUNK, length - at)) for at in starts)
+        """Read from the first disk as this node."""
+        return self.disks[0].read(offset, length)
 
     def write(self, offset: int, data: bytes, *, fua: bool = False) -> None:
-        """Write to the LUN as this node. The data is durable only with `fua`, or after `flush`."""
-        for at in range(0, len(data), _CHUNK):
-            chunk = data[at : at + _CHUNK]
-            self._request(_WRITE, _FUA if fua else 0, offset + at, len(chunk), chunk)
+        """Write to the first disk as this node. The data is durable only with `fua`, or after `flush`."""
+        self.disks[0].write(offset, data, fua=fua)
 
     def flush(self) -> None:
-        """Make the completed writes durable, as fsync does."""
-        self._request(_FLUSH, 0, 0, 0)
+        """Make the completed writes to all disks durable, as fsync does."""
+        for disk in self.disks:
+            disk.flush()
 
-    def _request(self, command: int, flags: int, offset: int, length: int, data: bytes = b"") -> bytes:
-        def find_socket() -> str | None:
-            return next((event["socket"] for event in self.events if event["event"] == "claimed"), None)
+    def close(self) -> None:
+        """Flush and park the disks, or stop standing by. Raises `NotOwnerError` if the claim had been lost."""
+        if self._leave():
+            self._check_exit(NotOwnerError if self._loss() else Error)
 
-        path = self._wait_until(find_socket, "claiming the LUN", TIMEOUT)
-        try:
-            # One connection for each request, so that threads need no lock.
-            with socket.socket(socket.AF_UNIX) as client, client.makefile("rb") as replies:
-                client.settimeout(TIMEOUT)
-                client.connect(path)
-                _receive(replies, 18)  # The greeting.
-                client.sendall(struct.pack(">I8sII", _FIXED_NEWSTYLE_NO_ZEROES, b"IHAVEOPT", _OPTION_EXPORT_NAME, 0))
-                _receive(replies, 10)  # The export's size and flags.
-                client.sendall(struct.pack(">IHHQQI", _REQUEST_MAGIC, flags, command, 0, offset, length) + data)
-                _, errno, _ = struct.unpack(">IIQ", _receive(replies, 16))
-                if errno:
-                    raise OSError(errno, os.strerror(errno))
-                return _receive(replies, length if command == _READ else 0)
-        except OSError as error:
-            name = "flush" if command == _FLUSH else f"{'write' if command else 'read'} of {length} bytes at {offset}"
-            raise Error(f"node {self.node}: the {name} failed: {error}\n{self.output}".rstrip()) from error
+    def _leave(self) -> bool:
+        """Return whether this call has ended a claim that was granted."""
+        if self._last_output is not None:
+            return False
+        if self._watcher:
+            self._watcher.end()  # Other threads must see the lease end before a successor can start.
+        is_serving = self._find("claimed") is not None
+        self._finish(is_serving=is_serving)
+        return is_serving
 
+    def _loss(self) -> dict[str, Any] | None:
+        return self._find("lost", "writes_lost")
 
-def _receive(replies: BinaryIO, length: int) -> bytes:
-    if len(data := replies.read(length)) < length:
-        raise ConnectionError("the claim has ended")
-    return data
+    def _find(self, *names: str) -> dict[str, Any] | None:
+        return next((event for event in self.events if event["event"] in names), None)
+
+    def _grant(self) -> dict[str, Any]:
+        if claimed := self._find("claimed"):
+            return claimed
+        if self.returncode is None:
+            raise NotOwnerError(f"node {self.node}: it does not own the disks yet; call wait_until_owner() first")
+        raise NotOwnerError(f"node {self.node}: it has ended without owning the disks\n{self.output}".rstrip())
+
+    def _device(self, name: str, path: str) -> BlockDevice:
+        name = f"node {self.node}: disk {name}"
+        return BlockDevice(path, name, is_claimed=True, log=self._messages, timeout=self._io_timeout)
+
+    def _watch(self) -> Watcher:
+        if self._watcher is None or self._watcher.pid != os.getpid():
+            poll(lambda: os.path.exists(self._status_socket) or self.returncode, TIMEOUT)
+            watcher = Watcher(self._status_socket)
+            # Without an event it has not logged in, and sends no status yet.
+            watcher.wait_for(lambda _: True, TIMEOUT if self.events else 0)
+            self._watcher = watcher
+        return self._watcher

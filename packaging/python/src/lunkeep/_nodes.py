@@ -15,10 +15,9 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from ._claim import Claim
-from ._process import GRACE, TIMEOUT, Process, watchdog
+from ._process import GRACE, TIMEOUT, Process, watchdog, without_long_tmpdir
 from ._programs import Error, program
 
-_TMPDIR_MAX = 79  # Bytes. With more, the path of a claim's NBD socket exceeds `sun_path`.
 _P = TypeVar("_P", bound=Process)
 
 
@@ -67,11 +66,9 @@ class Nodes:
         return self._sockets / f"node-{_digest(node)}"
 
     def _environment(self, node: str) -> dict[str, str]:
-        environment = {**os.environ, "LUNKEEP_INITIATOR_STATE": str(self._state(node))}
+        environment = {**without_long_tmpdir(os.environ), "LUNKEEP_INITIATOR_STATE": str(self._state(node))}
         if self._daemon_state(node).exists():
             environment["LUNKEEP_NODE_SOCKET"] = str(self._daemon_state(node) / "control.sock")
-        if len(os.fsencode(environment.get("TMPDIR", ""))) > _TMPDIR_MAX:
-            del environment["TMPDIR"]
         return environment
 
     def run(self, node: str, arguments: Sequence[str], timeout: float) -> subprocess.CompletedProcess[str]:
@@ -98,12 +95,19 @@ class Nodes:
         return process
 
     def claim(self, node: str, url: str, arguments: Sequence[str]) -> Claim:
-        flags = itertools.takewhile(lambda argument: argument != "--", arguments)
+        flags = list(itertools.takewhile(lambda argument: argument != "--", arguments))
         has_socket = any(flag.partition("=")[0] == "--socket" for flag in flags)
-        socket = [] if has_socket else ["--socket", str(self._sockets / f"{next(self._socket_numbers)}.sock")]
-        claim = self.start(Claim, node, ["claim", url, "--json", *socket, *arguments])
-        claim._wait_until(lambda: claim.events or None, "claiming the LUN", TIMEOUT)
+        urls = [url, *(flag for flag in flags if "iscsi://" in flag)]
+        sockets = [] if has_socket else [f"--socket={self._new_socket()}" for _ in urls]
+        status = self._new_socket()
+        claim = self.start(Claim, node, ["claim", "--json", "--status-socket", status, *sockets, url, *arguments])
+        claim._status_socket = status
+        claim._io_timeout = TIMEOUT
+        claim._wait_until(lambda: claim._find("waiting", "claimed"), "claiming the LUN", TIMEOUT)
         return claim
+
+    def _new_socket(self) -> str:
+        return str(self._sockets / f"{next(self._socket_numbers)}.sock")
 
     def start_daemon(self, node: str, config: str) -> Process:
         state = self._daemon_state(node)

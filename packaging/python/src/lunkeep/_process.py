@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import tempfile
@@ -19,6 +21,7 @@ from ._programs import Error
 TIMEOUT = 120  # Seconds for a program to start, answer or stop.
 GRACE = 10  # Seconds between SIGTERM and SIGKILL.
 _POLL = 0.01  # Seconds.
+_TMPDIR_MAX = 79  # Bytes. With more, the path of a claim's NBD socket exceeds `sun_path`.
 _T = TypeVar("_T")
 
 # `read` returns when the interpreter's end of the pipe closes. PR_SET_PDEATHSIG would fire when a thread ends.
@@ -57,11 +60,30 @@ def read_text(file: int) -> str:
     return os.pread(file, os.fstat(file).st_size, 0).decode(errors="replace")
 
 
+def make_directory(parent: str | None, cleanup: contextlib.ExitStack) -> Path:
+    directory = Path(tempfile.mkdtemp(prefix="lunkeep-", dir=parent))
+    cleanup.callback(shutil.rmtree, directory, ignore_errors=True)
+    return directory
+
+
+def without_long_tmpdir(environment: Mapping[str, str]) -> dict[str, str]:
+    is_long = len(os.fsencode(environment.get("TMPDIR", ""))) > _TMPDIR_MAX
+    return {name: value for name, value in environment.items() if name != "TMPDIR" or not is_long}
+
+
 class Process:
-    """A lunkeep-initiator in the background. It ends with its `Target` at the latest."""
+    """A lunkeep-initiator in the background. It ends with its `Target`, or with the interpreter, at the latest."""
 
     def __init__(
-        self, node: str, command: Sequence[str], environment: Mapping[str, str], journal: Path | None = None
+        self,
+        node: str,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        journal: Path | None = None,
+        *,
+        stdin: int = subprocess.DEVNULL,
+        files: Sequence[int] = (),
+        directories: Sequence[Path] = (),
     ) -> None:
         self.node = node
         self._description = f"node {node}: lunkeep-initiator {shlex.join(command[1:])}"
@@ -75,7 +97,8 @@ class Process:
                 self._process = subprocess.Popen(
                     command,
                     env=environment,
-                    stdin=subprocess.DEVNULL,
+                    stdin=stdin,
+                    pass_fds=files,
                     stdout=self._output,
                     stderr=self._output,
                     start_new_session=True,
@@ -83,7 +106,7 @@ class Process:
                 cleanup.enter_context(self._process)
                 cleanup.callback(self._process.kill)
                 self._watchdog = cleanup.enter_context(contextlib.ExitStack())
-                self._watchdog.enter_context(watchdog(self._process.pid))
+                self._watchdog.enter_context(watchdog(self._process.pid, *directories))
             except OSError as error:
                 raise Error(f"{self._description}: {error}") from error
             self._cleanup = cleanup.pop_all()
@@ -176,7 +199,32 @@ class Process:
 
     def _terminate(self) -> None:
         self._process.terminate()
+        self._release()
         self.resume()
+
+    def _release(self) -> None:
+        """Tell a command that waits on its standard input to exit."""
+        if self._process.stdin and self.returncode is None:
+            with contextlib.suppress(BrokenPipeError):
+                os.write(self._process.stdin.fileno(), b"\n")
+
+    def _finish(self, *, is_serving: bool) -> None:
+        """End it cleanly, and free its resources."""
+        try:
+            # Avoid a signal: after one from a service manager, it would abandon the final flush.
+            if is_serving and self._process.stdin:
+                self._release()
+                poll(lambda: self.returncode, GRACE)
+            self.stop(math.inf)
+        finally:
+            self._close()
+
+    def _messages(self) -> str:
+        return "\n".join(line for line in self.output.splitlines() if not line.startswith('{"'))
+
+    def _check_exit(self, kind: type[Error] = Error) -> None:
+        if self.returncode not in (0, 128 + signal.SIGTERM):
+            raise kind(f"{self._description}: exited with {self.returncode}\n{self._messages()}".rstrip())
 
     def _close(self) -> None:
         self._last_output = self.output

@@ -10,7 +10,7 @@ from typing import Literal
 
 
 class Error(Exception):
-    """The target did not start, refused a request or failed."""
+    """A program did not start, refused a request or failed."""
 
     __module__ = "lunkeep"  # For tracebacks.
 

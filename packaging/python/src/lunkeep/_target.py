@@ -6,7 +6,6 @@ import contextlib
 import itertools
 import os
 import re
-import shutil
 import subprocess
 import tempfile
 import threading
@@ -18,7 +17,7 @@ from typing import Any, Literal
 from . import _settings
 from ._disk import Disk
 from ._nodes import LinuxNode, Nodes, initiator_name
-from ._process import GRACE, TIMEOUT, Process, end_all, poll
+from ._process import GRACE, TIMEOUT, Process, end_all, make_directory, poll
 from ._programs import Error
 from ._server import Server
 
@@ -75,9 +74,9 @@ class Target:
         with contextlib.ExitStack() as cleanup:
             try:
                 # --disk would take a comma in the path for the start of its options.
-                self.directory = _make_directory("/tmp" if "," in tempfile.gettempdir() else None, cleanup)
+                self.directory = make_directory("/tmp" if "," in tempfile.gettempdir() else None, cleanup)
                 is_short = len(os.fsencode(self.directory)) <= _SOCKET_DIRECTORY_MAX
-                sockets = self.directory if is_short else _make_directory("/tmp", cleanup)
+                sockets = self.directory if is_short else make_directory("/tmp", cleanup)
                 if config:
                     self._arguments = _settings.copy_config(Path(config).absolute(), self.directory, cleanup)
                 else:
@@ -285,12 +284,6 @@ class Target:
             self._server.stop()
         finally:
             self._discard()
-
-
-def _make_directory(parent: str | None, cleanup: contextlib.ExitStack) -> Path:
-    directory = Path(tempfile.mkdtemp(prefix="lunkeep-", dir=parent))
-    cleanup.callback(shutil.rmtree, directory, ignore_errors=True)
-    return directory
 
 
 def _discard(cleanup: contextlib.ExitStack, owner: int) -> None:
