@@ -13,3 +13,6 @@ pub use support::ClaimSupport;
 
 /// How the first block of a cluster's coordinator LUN begins, once the cluster has used it.
 pub const COORDINATOR_MAGIC: &[u8; 8] = b"LKCOORD1";
+
+/// Where that block identifies the cluster that the coordinator serves, after the record of its last winners.
+pub const COORDINATOR_OWNERS_AT: usize = 152;

@@ -51,6 +51,7 @@ enum Command {
     /// Exits with 1 if not. Without `--move` it changes nothing.
     Check {
         /// Also move each running group to each of its other nodes, and back. Each move interrupts the group.
+        /// Other commands take precedence, and an interrupted check puts the group back.
         #[arg(long = "move")]
         moves: bool,
         /// Seconds to wait for each move.
@@ -229,9 +230,15 @@ async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<
     while let Some(status) = client.answer().await? {
         let Some(open) = open(order, &status) else { return Ok(true) };
         *last = open;
-        if let AdminCommand::Move { group, node } = order
+        if let AdminCommand::Move { group, node } | AdminCommand::Try { group, node, .. } = order
             && let Some(group) = status.group(group)
             && group.nodes.iter().any(|share| share.name == *node && share.fitness == "failed")
+        {
+            return Ok(false);
+        }
+        if let AdminCommand::Try { group, node, revision } = order
+            && (status.is_drained(node)
+                || status.group(group).is_some_and(|group| group.is_placed_since(*revision)))
         {
             return Ok(false);
         }
@@ -284,7 +291,9 @@ fn unsettled<'a>(order: &AdminCommand, status: &'a Status) -> Option<&'a GroupSt
         status.group(name).filter(|group| group.state != state || !there(group))
     };
     match order {
-        AdminCommand::Move { group, node } => is(group, "online", Some(node)),
+        AdminCommand::Move { group, node } | AdminCommand::Try { group, node, .. } => {
+            is(group, "online", Some(node))
+        }
         AdminCommand::Stop { group } => is(group, "down", None),
         AdminCommand::Start { group } => is(group, "online", None),
         AdminCommand::Drain { node } => {
@@ -300,7 +309,7 @@ fn unsettled<'a>(order: &AdminCommand, status: &'a Status) -> Option<&'a GroupSt
             };
             status.groups.iter().find(|group| !is_free(group) || !settled(group))
         }
-        AdminCommand::Undrain { .. } | AdminCommand::Unblock { .. } => None,
+        AdminCommand::Undrain { .. } | AdminCommand::Unblock { .. } | AdminCommand::Return { .. } => None,
     }
 }
 

@@ -11,6 +11,8 @@ use super::{MS, Simulation};
 pub enum Word {
     /// A datagram arrives.
     Arrives {
+        /// The sender.
+        from: usize,
         /// The receiver.
         to: usize,
         /// The network that carried it.
@@ -39,6 +41,8 @@ struct Member {
     machine: Option<Machine>,
     durable: Option<Durable>,
     due: u64,
+    /// The receiver, network and content of a reply that is still to be sent.
+    reply: Option<(usize, u8, Bytes)>,
 }
 
 /// All nodes and their networks.
@@ -46,6 +50,8 @@ struct Member {
 pub struct Members {
     /// The networks between the nodes.
     pub network: Network,
+    /// Whether nodes answer a datagram at its source address. Equal configurations do not depend on that.
+    pub replies: bool,
     members: Vec<Member>,
 }
 
@@ -54,7 +60,7 @@ impl Members {
     #[must_use]
     pub fn new(nodes: usize, networks: u8) -> Self {
         let members = (0..nodes).map(|_| Member::default()).collect();
-        Self { network: Network::new(nodes, networks), members }
+        Self { network: Network::new(nodes, networks), replies: false, members }
     }
 
     /// Starts node `config.node`. The `forgets` callback can modify the node's persisted state before the
@@ -95,8 +101,10 @@ impl Members {
         let (now, member) = (sim.clock(node), &mut self.members[node]);
         let machine = member.machine.as_mut()?;
         match word {
-            Word::Arrives { network, datagram, .. } => {
+            Word::Arrives { from, network, datagram, .. } => {
                 machine.handle_datagram(now, network, &datagram);
+                let reply = self.replies.then(|| machine.poll_reply()).flatten();
+                member.reply = reply.map(|reply| (from, network, reply));
             }
             Word::Timer { due, .. } if due != member.due => return None,
             Word::Timer { .. } => {
@@ -119,10 +127,11 @@ impl Members {
         while let Some(durable) = machine.poll_store() {
             sim.own(node, 100..10 * MS, Word::Stored { node, durable });
         }
-        while let Some(transmit) = machine.poll_transmit() {
-            let (to, network) = (usize::from(transmit.to.number()), transmit.network);
+        let transmits = std::iter::from_fn(|| machine.poll_transmit());
+        let transmits = transmits.map(|sent| (usize::from(sent.to.number()), sent.network, sent.datagram));
+        for (to, network, datagram) in member.reply.take().into_iter().chain(transmits) {
             if let Some(after) = self.network.carry(&mut sim.random, sim.now, network, node, to) {
-                sim.reach(to, after, Word::Arrives { to, network, datagram: transmit.datagram });
+                sim.reach(to, after, Word::Arrives { from: node, to, network, datagram });
             }
         }
         let after = machine.poll_timeout().saturating_sub(sim.clock(node));

@@ -1,12 +1,16 @@
 //! A second cluster cloned from the first, as for a test lab: other hosts, but the same cluster name, node
 //! numbers and LUNs.
 
+use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 
+use lunkeep_common::claim_format::COORDINATOR_OWNERS_AT;
 use lunkeep_initiator_node::node_daemon::status::Status;
 use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 
 use super::fixture::{NAMES, PROGRAMS, ThreeNodes, online};
+use super::pair::Pair;
+use super::readiness::wait_shown;
 
 /// The status reported by a node of the cloned cluster.
 fn status(trio: &ThreeNodes, node: &str) -> Option<Status> {
@@ -58,4 +62,55 @@ fn cloned_cluster_cannot_claim_luns_of_original() {
     assert!(reports_tag_collision(&trio, "a"));
     assert_eq!(trio.starts().len(), 4, "{}", trio.diagnostics());
     copy.iter_mut().for_each(Daemon::kill);
+}
+
+const READY: &str = "data: ready to fail over to b";
+
+fn running_pair() -> Pair {
+    let mut pair = Pair::new();
+    pair.start();
+    wait_shown(&pair, READY);
+    // Both nodes read the record within the failure timeout of forming a view.
+    std::thread::sleep(std::time::Duration::from_millis(1500));
+    pair
+}
+
+/// Starts a cluster with the name and the coordinator of `original`, and everything else of its own.
+fn copy_of(original: &Pair) -> Pair {
+    let mut copy = Pair::new();
+    copy.edit(&["a", "b"], &copy.target.url(1), &original.target.url(1));
+    copy.start();
+    copy
+}
+
+#[test]
+fn copy_with_the_same_name_does_not_get_the_coordinator() {
+    let mut original = running_pair();
+    let mut copy = copy_of(&original);
+    wait_shown(&copy, "it serves another cluster with the same name");
+    copy.node("b").kill();
+    wait_shown(&copy, "no quorum");
+    wait_shown(&original, READY);
+    original.node("a").kill();
+    original.wait_for("b takes over", |pair| pair.owner("b", "data").as_deref() == Some("b"));
+}
+
+#[test]
+fn negative_control_copy_takes_a_coordinator_without_marks() {
+    let original = running_pair();
+    let disk = std::fs::File::options().write(true).open(original.folder.file("1.raw")).unwrap();
+    disk.write_all_at(&[0; 8], COORDINATOR_OWNERS_AT as u64).unwrap();
+    let _copy = copy_of(&original);
+    wait_shown(&original, "it serves another cluster with the same name");
+}
+
+#[test]
+fn cluster_keeps_its_coordinator_when_all_nodes_are_reinstalled() {
+    let mut pair = running_pair();
+    ["a", "b"].iter().for_each(|node| pair.node(node).kill());
+    pair.folder.shell("rm -r state");
+    ["a", "b"].iter().for_each(|node| pair.boot(node));
+    wait_shown(&pair, "2 of 2 nodes");
+    pair.node("a").kill();
+    pair.wait_for("b wins the tie", |pair| pair.cluster("b", &["status"]).stdout.contains("1 of 2 nodes"));
 }

@@ -96,6 +96,19 @@ cases! {
         ..SOUND
     },
     one_of_three_coordinators: Case { prepare: |pair| use_coordinators(pair, &[1, 8, 9]), shown: "has no such LUN", ..BROKEN },
+    peer_with_another_coordinator: Case {
+        prepare: |pair| pair.edit(&["b"], &pair.target.url(1), &pair.target.url(2)),
+        shown: "b and a have different disks as coordinator",
+        ..BROKEN
+    },
+    peer_with_two_of_the_three_coordinators_survives: Case {
+        prepare: |pair| {
+            use_coordinators(pair, &[1, 2, 3]);
+            pair.edit(&["b"], &pair.target.url(1), &pair.target.url(LUNS - 1));
+        },
+        shown: "warning: a and b have different disks as coordinator",
+        ..SOUND
+    },
     unreachable_lun: Case {
         prepare: |pair| use_relay(pair, "b", 0),
         change: |pair| pair.relay.cut(),
@@ -186,7 +199,7 @@ fn confirm(case: &Case) {
 
 /// Waits until the status on a has `text`, and returns it.
 #[track_caller]
-fn wait_shown(pair: &Pair, text: &str) -> String {
+pub(super) fn wait_shown(pair: &Pair, text: &str) -> String {
     let mut status = String::new();
     let is_shown = pair.holds_within(NOTICE, |pair| {
         status = pair.cluster("a", &["status"]).stdout;

@@ -296,43 +296,67 @@ fn lab_fails_over_after_its_coordinator_was_reverted_with_it() {
     cluster.assert_fails_over();
 }
 
-/// Whether a and b both have quorum while only b has the file that adds c.
-fn has_two_quorums_while_adding(cluster: &mut Cluster, starts_early: bool) -> bool {
-    let c = format!("[[node]]\nname = \"c\"\naddresses = [\"{}\"]\n[[group]]", free_address());
-    cluster.folder.write("three.toml", cluster.read("cluster.toml").replace("[[group]]", &c));
-    if starts_early {
-        cluster.boot_with("three.toml", "c");
-    }
+/// Restarts b with `new`, beside the owner a and whatever c runs with, and then a.
+fn change_beside_the_owner(cluster: &mut Cluster, new: &str) {
+    let before = cluster.disturbances();
     cluster.stop("b");
-    cluster.boot_with("three.toml", "b");
-    let end = Instant::now() + if starts_early { TIMEOUT } else { Duration::from_secs(4) };
-    while Instant::now() < end {
-        if ["a", "b"].iter().all(|node| cluster.status(node).is_some_and(|status| status.quorate)) {
-            return true;
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    false
+    cluster.boot_with(new, "b");
+    cluster.wait_for("b explains why it waits", || {
+        cluster.ask("b", &["status"]).stdout.contains("timers, and has quorum with them")
+    });
+    // Long enough for a view and a takeover.
+    std::thread::sleep(Duration::from_secs(3));
+    let quorate = ["a", "b"].map(|node| cluster.status(node).unwrap().quorate);
+    assert_eq!((quorate, cluster.disturbances()), ([true, false], before), "{}", cluster.logs());
+    cluster.stop("a");
+    cluster.boot_with(new, "a");
 }
 
 #[test]
-fn added_node_that_starts_last_never_splits_the_cluster() {
+fn added_node_may_start_first() {
     let folder = Folder::new();
     let target = new_lab(&folder);
     let mut cluster = Cluster::start("lab", &["a", "b"], &target);
-    assert!(!has_two_quorums_while_adding(&mut cluster, false), "{}", cluster.logs());
-    cluster.stop("a");
-    cluster.boot_with("three.toml", "a");
+    let c = format!("[[node]]\nname = \"c\"\naddresses = [\"{}\"]\n[[group]]", free_address());
+    cluster.folder.write("three.toml", cluster.read("cluster.toml").replace("[[group]]", &c));
     cluster.boot_with("three.toml", "c");
+    cluster.wait_for("a reports c", || {
+        cluster.ask("a", &["status"]).stdout.contains("node 3 has another node list")
+    });
+    change_beside_the_owner(&mut cluster, "three.toml");
     cluster.wait_for("the check passes", || cluster.ask("c", &["check"]).code() == Some(0));
 }
 
 #[test]
-fn negative_control_added_node_that_starts_first_splits_the_cluster() {
+fn removed_node_may_stop_last() {
+    let folder = Folder::new();
+    let target = new_lab(&folder);
+    let mut cluster = Cluster::start("lab", &["a", "b", "c"], &target);
+    cluster.boot("c");
+    cluster.wait_for_member("c");
+    let config = cluster.read("cluster.toml").replace(r#", "c"]"#, "]");
+    let (nodes, rest) = config.rsplit_once("[[node]]").unwrap();
+    // With these votes, b would have quorum alone.
+    let nodes = nodes.replace("name = \"b\"", "name = \"b\"\nvotes = 2");
+    cluster.folder.write("two.toml", format!("{nodes}[[group]]{}", rest.split_once("[[group]]").unwrap().1));
+    change_beside_the_owner(&mut cluster, "two.toml");
+    cluster.wait_for("the group runs again, and b reports c", || {
+        cluster.status("b").as_ref().and_then(online).is_some()
+            && cluster.ask("b", &["status"]).stdout.contains("stop it if it was removed")
+    });
+}
+
+#[test]
+fn restored_lab_fails_over_on_new_hosts() {
     let folder = Folder::new();
     let target = new_lab(&folder);
     let mut cluster = Cluster::start("lab", &["a", "b"], &target);
-    assert!(has_two_quorums_while_adding(&mut cluster, true), "{}", cluster.logs());
+    back_up(&folder, &target);
+    cluster.stop("b");
+    cluster.stop("a");
+    target.stop();
+    PROGRAMS.target_in(&folder, "backup restore backups --to restored --clear-reservations").expect_success();
+    Cluster::start("lab", &["a", "b"], &serve(&folder, "restored")).finish_recipe();
 }
 
 #[test]

@@ -7,13 +7,13 @@ use std::num::NonZeroU16;
 
 use lunkeep_initiator::cluster::keys::NodeId;
 use lunkeep_initiator::cluster::membership::{
-    CoordinatorRequest, Proposal, Race, Record, Reply, Timing, Verdict,
+    Config, CoordinatorRequest, Proposal, Race, Record, Reply, Timing, Verdict,
 };
 use lunkeep_tests::report::full;
 use lunkeep_tests::simulation::MS;
 use lunkeep_tests::simulation::runs::{check_invariants, expect_violation};
 
-use world::{ALL_FAULTS, Plan, REINSTALLS, RESTARTS, Sabotage, TIES, run};
+use world::{ALL_FAULTS, Change, Plan, REINSTALLS, RESTARTS, Sabotage, TIES, run};
 
 const NONE: Sabotage = Sabotage {
     forgets_rounds: false,
@@ -21,6 +21,8 @@ const NONE: Sabotage = Sabotage {
     clock_stops: false,
     forgets_records: false,
     skips_recovery: false,
+    ignores_unlisted: false,
+    ignores_other_files: false,
 };
 
 /// The duration of the fault phase.
@@ -35,6 +37,7 @@ const TWO_NODES: Plan = Plan {
     faults: ALL_FAULTS,
     until: UNTIL,
     sabotage: NONE,
+    change: None,
 };
 
 #[test]
@@ -150,6 +153,51 @@ fn negative_control_voting_right_after_reinstall_causes_split_brain() {
     let plan = Plan { timing: Timing::DEFAULT, faults: TIES, sabotage, ..TWO_NODES };
     let title = "membership: runs until the oracle misses a safeguard";
     expect_violation(title, "a reinstalled node votes at once", "V1", |seed| run(plan, seed));
+}
+
+fn first<const NODES: u16>(config: &mut Config) {
+    config.nodes.retain(|node, _| node.number() < NODES);
+}
+
+fn favour<const NODE: u16>(config: &mut Config) {
+    config.nodes.insert(NodeId::new(NODE).unwrap(), 3);
+}
+
+fn changing(nodes: u16, coordinators: u8, old: fn(&mut Config), new: fn(&mut Config)) -> Plan {
+    let change = Some(Change { old, new, splits: false });
+    Plan { nodes, coordinators, timing: Timing::DEFAULT, change, ..TWO_NODES }
+}
+
+#[test]
+fn no_order_of_restarts_with_another_configuration_gives_two_quorums() {
+    for (row, plan) in [
+        ("a third node is added", changing(3, 1, first::<2>, |_| {})),
+        ("three nodes are added to two", changing(5, 1, first::<2>, |_| {})),
+        ("the third node is removed", changing(3, 1, |_| {}, first::<2>)),
+        ("three of five nodes are removed", changing(5, 1, |_| {}, first::<2>)),
+        ("another node gets the majority", changing(3, 0, favour::<0>, favour::<2>)),
+        ("coordinators are added", changing(4, 3, |config| config.coordinators = 1, |_| {})),
+        ("the timers change", changing(2, 1, |config| config.timing = Timing::AGGRESSIVE, |_| {})),
+    ] {
+        check_invariants("membership with two configurations", row, [6, 2_000], |seed| run(plan, seed));
+        let change = plan.change.map(|change| Change { splits: true, ..change });
+        check_invariants("two configurations that meet after a split", row, [3, 1_000], |seed| {
+            run(Plan { change, ..plan }, seed)
+        });
+    }
+}
+
+#[test]
+fn negative_control_configurations_that_ignore_each_other_both_have_quorum() {
+    for (name, nodes, sabotage) in [
+        ("nodes ignore other configurations", 3, Sabotage { ignores_other_files: true, ..NONE }),
+        ("nodes do not answer unlisted ones", 5, Sabotage { ignores_unlisted: true, ..NONE }),
+    ] {
+        let plan = Plan { sabotage, ..changing(nodes, 1, first::<2>, |_| {}) };
+        expect_violation("membership: runs until the oracle misses a safeguard", name, "V1", |seed| {
+            run(plan, seed)
+        });
+    }
 }
 
 const CONTROLS: [(&str, Sabotage, u16, u8); 4] = [

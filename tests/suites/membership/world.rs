@@ -1,8 +1,10 @@
 //! The simulated nodes, networks and coordinators, and the oracle that checks them.
 
 mod faults;
+mod files;
 
 pub(super) use faults::{ALL_FAULTS, REINSTALLS, RESTARTS, TIES};
+pub(super) use files::Change;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
@@ -33,6 +35,10 @@ pub(super) struct Sabotage {
     pub(super) forgets_records: bool,
     /// A reinstalled node votes without first learning from its peers which epochs have been used.
     pub(super) skips_recovery: bool,
+    /// A node does not answer nodes that it does not list.
+    pub(super) ignores_unlisted: bool,
+    /// Nodes with different configurations never hear each other.
+    pub(super) ignores_other_files: bool,
 }
 
 /// The parameters of a run.
@@ -50,6 +56,8 @@ pub(super) struct Plan {
     /// The simulated time at which fault injection stops.
     pub(super) until: u64,
     pub(super) sabotage: Sabotage,
+    /// Restarts nodes with an old or a new configuration, in place of `faults`.
+    pub(super) change: Option<Change>,
 }
 
 enum Event {
@@ -121,6 +129,10 @@ pub(super) struct World {
     reinstalled: BTreeSet<usize>,
     /// An earlier content of each node's state file.
     backups: BTreeMap<usize, Durable>,
+    /// The nodes that have the new configuration of [`Plan::change`].
+    changed: BTreeSet<usize>,
+    /// Until this time, sides with different configurations may not have heard of each other.
+    apart_until: u64,
 }
 
 /// Runs one seed.
@@ -142,7 +154,10 @@ pub(super) fn run(plan: Plan, seed: u64) -> Findings {
         halved: false,
         reinstalled: BTreeSet::new(),
         backups: BTreeMap::new(),
+        changed: BTreeSet::new(),
+        apart_until: 0,
     };
+    world.hand_out_files();
     (0..count).for_each(|node| world.sim.at(0..500 * MS, Event::Start { node }));
     world.sim.at(3_000 * MS, Event::Fault);
     world.sim.at(plan.until, Event::EndFaults);
@@ -193,7 +208,9 @@ impl World {
                     self.pump(node);
                 }
             }
+            Event::Fault if self.plan.change.is_some() => self.step(),
             Event::Fault => self.fault(),
+            Event::EndFaults if self.plan.change.is_some() => self.finish_change(),
             Event::EndFaults => self.end_faults(),
             Event::Deadline { since } if since == self.settled => {
                 let heard = |machine: &Machine| machine.peers().values().filter(|peer| peer.linked).count();
@@ -212,10 +229,21 @@ impl World {
         {
             return;
         }
-        let Plan { nodes: count, nonvoters, coordinators, timing, sabotage, .. } = self.plan;
+        let Plan { nodes: count, nonvoters, coordinators, timing, sabotage, change, .. } = self.plan;
         let votes = |node: u16| (id(node.into()), u16::from(node < count - nonvoters));
         let nodes = (0..count).map(votes).collect();
-        let config = Config { cluster: CLUSTER, node: id(node), nodes, networks: 2, coordinators, timing };
+        let mut config =
+            Config { cluster: CLUSTER, node: id(node), nodes, networks: 2, coordinators, timing };
+        if let Some(change) = change {
+            if self.changed.contains(&node) {
+                (change.new)(&mut config)
+            } else {
+                (change.old)(&mut config)
+            }
+            if !config.nodes.contains_key(&config.node) {
+                return;
+            }
+        }
         self.sim.start(node);
         self.members.start(&self.sim, config, |before| {
             if sabotage.forgets_rounds {
@@ -253,7 +281,7 @@ impl World {
             }
             let Some(machine) = self.members.machine_mut(node) else { return };
             let Some(proposal) = machine.poll_race() else { break };
-            let race = Race::new(CLUSTER, proposal, self.plan.coordinators);
+            let race = Race::new(CLUSTER, proposal, machine.config().coordinators);
             self.nodes[node].race = Some((0, race));
             self.race(node);
         }
@@ -267,11 +295,15 @@ impl World {
     /// Checks for split brain: all nodes that have a membership view must agree on its epoch and members.
     fn check_single_view(&mut self, node: usize) {
         let held = self.view(node).map(|view| view.epoch);
-        if std::mem::replace(&mut self.nodes[node].held, held) == held {
+        if std::mem::replace(&mut self.nodes[node].held, held) == held && self.plan.change.is_none() {
             return;
         }
         let Some(ours) = self.view(node) else { return };
-        let mut others = (0..self.nodes.len()).filter_map(|other| Some((other, self.view(other)?)));
+        let must_agree = |other: &usize| {
+            self.sim.now >= self.apart_until || self.changed.contains(other) == self.changed.contains(&node)
+        };
+        let others = (0..self.nodes.len()).filter(must_agree);
+        let mut others = others.filter_map(|other| Some((other, self.view(other)?)));
         if let Some((other, theirs)) =
             others.find(|(_, view)| (view.epoch, &view.members) != (ours.epoch, &ours.members))
         {

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use self::coordinator::Coordinator;
 use super::settings::ClusterSettings;
 use crate::cluster::keys::NodeId;
-use crate::cluster::membership::driver::CoordinatorUnit;
+use crate::cluster::membership::driver::{CoordinatorUnit, Identities};
 use crate::tasks;
 
 /// The pause between two checks. With [`CHECK_LIMIT`], a fault shows within 10 s.
@@ -41,11 +41,17 @@ pub(super) struct Checks {
 
 impl Checks {
     /// `units` are the coordinators, with initiator ports that nothing else uses.
-    pub(super) fn start(cluster: &Arc<ClusterSettings>, me: NodeId, units: Vec<CoordinatorUnit>) -> Self {
+    pub(super) fn start(
+        cluster: &Arc<ClusterSettings>,
+        me: NodeId,
+        units: Vec<CoordinatorUnit>,
+        identities: &Identities,
+    ) -> Self {
         let (found, findings) = watch::channel(Findings::default());
         let mut tasks = JoinSet::new();
         for (index, (unit, spec)) in units.into_iter().zip(&cluster.coordinators).enumerate() {
-            let mut coordinator = Coordinator::new(Arc::clone(cluster), me, spec.clone(), unit);
+            let mut coordinator =
+                Coordinator::new(Arc::clone(cluster), me, spec.clone(), unit, (index, identities.clone()));
             let found = found.clone();
             tasks.spawn(tasks::boxed(async move {
                 loop {

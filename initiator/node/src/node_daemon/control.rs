@@ -4,6 +4,7 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
@@ -33,8 +34,23 @@ pub enum Request {
     },
     /// Read this node's configuration file again.
     Reload,
+    /// Put the group back when the client closes its end, and respond a second time once that is done.
+    Trial(Trial),
     #[serde(rename = "order")]
     Command(AdminCommand),
+}
+
+/// A group that `cluster check --move` is about to move, and where it was. The daemon puts it back, so that this
+/// also happens if the client is killed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Trial {
+    pub group: String,
+    pub home: String,
+    pub moved_to: Option<String>,
+    pub revision: u32,
+    /// How many seconds to wait for the group to come online at home.
+    pub wait: u64,
 }
 
 /// An operator's command. Any node with quorum accepts it for the whole cluster.
@@ -47,6 +63,18 @@ pub enum AdminCommand {
     },
     Stop {
         group: String,
+    },
+    /// A move of `cluster check --move`. Any other command for the group since `revision` overrides it.
+    Try {
+        group: String,
+        node: String,
+        revision: u32,
+    },
+    /// Restore the placement that the group had at `revision`, and clear the failures of the trial.
+    Return {
+        group: String,
+        moved_to: Option<String>,
+        revision: u32,
     },
     /// Return the group to its configured placement, and clear its failures.
     Start {
@@ -103,6 +131,8 @@ pub(super) enum Rejection {
     Unfit { group: String, share: ShareStatus },
     #[error("{group} is not blocked on {node}")]
     NotBlocked { group: String, node: String },
+    #[error("another command has placed {0} since the check began")]
+    Superseded(String),
 }
 
 /// Reports whether a command has reached stable storage.
@@ -115,7 +145,8 @@ pub(super) type Reloaded = oneshot::Sender<Reply>;
 #[derive(Debug)]
 pub(super) struct PendingCommand {
     pub(super) command: AdminCommand,
-    client: OwnedFd,
+    /// `None` if the command does not depend on a client.
+    client: Option<OwnedFd>,
     reply: oneshot::Sender<Result<Kept, Rejection>>,
 }
 
@@ -125,7 +156,8 @@ impl PendingCommand {
     /// override a newer command from that client.
     pub(super) fn accept(self) -> Option<Done> {
         let (done, kept) = oneshot::channel();
-        (!is_disconnected(&self.client) && self.reply.send(Ok(kept)).is_ok()).then_some(done)
+        (!self.client.as_ref().is_some_and(is_disconnected) && self.reply.send(Ok(kept)).is_ok())
+            .then_some(done)
     }
 
     pub(super) fn refuse(self, reason: Rejection) {
@@ -164,14 +196,19 @@ impl ControlServer {
                         tracing::warn!(%error, "the control socket");
                     }
                     // Out of descriptors, most likely.
-                    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+                    tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
         }
     }
 
     /// Passes a command to the daemon, which must not accept it after `end`.
-    async fn submit(&self, command: AdminCommand, client: OwnedFd, end: Instant) -> Result<Kept, Rejection> {
+    async fn submit(
+        &self,
+        command: AdminCommand,
+        client: Option<OwnedFd>,
+        end: Instant,
+    ) -> Result<Kept, Rejection> {
         let (reply, mut answer) = oneshot::channel();
         let exchange = async {
             self.commands.send(PendingCommand { command, client, reply }).await.ok()?;
@@ -183,6 +220,29 @@ impl ControlServer {
         answer.close();
         // Check for a reply once more, in case the daemon accepted the command just as the timeout expired.
         answer.try_recv().unwrap_or(Err(Rejection::Unresponsive))
+    }
+
+    async fn order(&self, command: AdminCommand, client: Option<OwnedFd>) -> Reply {
+        let end = Instant::now() + CONTROL_LIMIT;
+        match self.submit(command, client, end).await {
+            Ok(kept) => confirm(kept, end).await,
+            Err(reason) => Reply::Refused(reason.to_string()),
+        }
+    }
+
+    async fn put_back(&mut self, Trial { group, home, moved_to, revision, wait }: Trial) -> Reply {
+        let move_home = AdminCommand::Try { group: group.clone(), node: home.clone(), revision };
+        // Without the move, the group would stay on whichever node has it.
+        if self.order(move_home, None).await == Reply::Done {
+            let is_over = |status: &Status| {
+                let on_trial = status.group(&group).filter(|shown| shown.revision.is_none());
+                on_trial.is_none_or(|shown| {
+                    shown.is_agreed && shown.state == "online" && shown.node.as_ref() == Some(&home)
+                })
+            };
+            drop(timeout(Duration::from_secs(wait), self.status.wait_for(is_over)).await);
+        }
+        self.order(AdminCommand::Return { group, moved_to, revision }, None).await
     }
 
     async fn client(mut self, stream: UnixStream) -> io::Result<()> {
@@ -206,13 +266,13 @@ impl ControlServer {
                 send(&mut writer, &status).await
             }
             Request::Command(command) => {
-                let end = Instant::now() + CONTROL_LIMIT;
                 let client = writer.as_ref().as_fd().try_clone_to_owned()?;
-                let reply = match self.submit(command, client, end).await {
-                    Ok(kept) => confirm(kept, end).await,
-                    Err(reason) => Reply::Refused(reason.to_string()),
-                };
-                send(&mut writer, &reply).await
+                send(&mut writer, &self.order(command, Some(client)).await).await
+            }
+            Request::Trial(trial) => {
+                send(&mut writer, &Reply::Done).await?;
+                left.await;
+                send(&mut writer, &self.put_back(trial).await).await
             }
             Request::Reload => {
                 let (done, result) = oneshot::channel();

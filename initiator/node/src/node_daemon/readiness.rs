@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::policy::{Eligibility, Moment, Place, Report, Share, Situation, Standing};
-use super::settings::{ClusterSettings, GroupSettings};
+use super::policy::{Eligibility, Moment, Place, Report, Share, Situation, Standing, unshared};
+use super::settings::{ClusterSettings, GroupSettings, LunSettings};
 use crate::cluster::keys::NodeId;
 
 /// How long a prediction must last to be logged. Every start and move passes through `NotReady`.
@@ -60,7 +60,10 @@ impl fmt::Display for Failover {
 pub(super) fn predict(cluster: &ClusterSettings, group: &GroupSettings, situation: &Situation) -> Failover {
     let not_ready = |reason: String| Failover::without_successor(Readiness::NotReady, vec![reason]);
     if !situation.quorate {
-        let reason = "this node has no quorum; start the other nodes, or ask one that has quorum".to_owned();
+        let reason = situation.rivals.first().map_or_else(
+            || "this node has no quorum; start the other nodes, or ask one that has quorum".to_owned(),
+            |rival| absence(cluster, situation, *rival),
+        );
         return Failover::without_successor(Readiness::Unknown, vec![reason]);
     }
     if situation.wishes.place(&group.name) == Place::Nowhere {
@@ -128,16 +131,14 @@ fn quorum_problems(cluster: &ClusterSettings, situation: &Situation, owner: Node
     let left: u32 = survivors().map(|(node, _)| votes(node)).sum();
     let total: u32 = cluster.nodes.keys().map(votes).sum();
     let is_tie = 2 * left == total;
-    let wins_tie = |report: &Report| {
-        let unusable = report.coordinators.iter().flatten().flatten().count();
-        2 * unusable < cluster.coordinators.len()
-    };
-    if 2 * left > total || (is_tie && survivors().any(|(_, report)| wins_tie(report))) {
+    let problems = |(node, _): (&NodeId, &Report)| coordinator_problems(cluster, situation, *node);
+    let wins_tie = |survivor| 2 * problems(survivor).len() < cluster.coordinators.len();
+    if 2 * left > total || (is_tie && survivors().any(wins_tie)) {
         return Vec::new();
     }
     let lost = format!("without {}, the other nodes would have no quorum", cluster.name_of(owner));
     if is_tie && !cluster.coordinators.is_empty() {
-        let problems = survivors().flat_map(|(node, report)| coordinator_problems(cluster, *node, report));
+        let problems = survivors().flat_map(problems);
         return std::iter::once(lost).chain(problems).collect();
     }
     let missing =
@@ -202,7 +203,9 @@ pub(super) fn problems(
         return is_known.then(|| absence(cluster, situation, node)).into_iter().collect();
     };
     let name = cluster.name_of(node);
-    let mut problems: Vec<_> = coordinator_problems(cluster, node, report).collect();
+    let mut problems = coordinator_problems(cluster, situation, node);
+    let unlisted = situation.excluded.iter().filter(|other| node == me && !cluster.nodes.contains_key(other));
+    problems.extend(unlisted.map(|other| absence(cluster, situation, *other)));
     if situation.members.get(&me).is_some_and(|own| own.config != report.config) {
         problems.push(format!(
             "{name} has another configuration; give all nodes the same file, and reload or restart each"
@@ -214,23 +217,36 @@ pub(super) fn problems(
     problems
 }
 
-fn coordinator_problems(
-    cluster: &ClusterSettings,
-    node: NodeId,
-    report: &Report,
-) -> impl Iterator<Item = String> {
+/// One text for each coordinator on which member `node` could not win a tie.
+fn coordinator_problems(cluster: &ClusterSettings, situation: &Situation, node: NodeId) -> Vec<String> {
     let name = cluster.name_of(node);
-    report.coordinators.iter().flatten().flatten().map(move |problem| match problem.as_str() {
-        "" => format!("{name} cannot use a coordinator: {OMITTED}"),
-        problem => format!("{name} cannot use {problem}"),
-    })
+    let checks = situation.members.get(&node).and_then(|report| report.coordinators.as_ref());
+    let unshared: BTreeMap<_, _> = unshared(cluster, situation, node).collect();
+    let problem = |(index, spec): (usize, &LunSettings)| match checks
+        .and_then(|all| all.get(index)?.as_deref())
+    {
+        Some("") => Some(format!("{name} cannot use a coordinator: {OMITTED}")),
+        Some(problem) => Some(format!("{name} cannot use {problem}")),
+        None => unshared.get(&index).map(|other| {
+            let remedy = if situation.members.contains_key(other) {
+                "give all nodes the same coordinators, and restart those whose file has changed"
+            } else {
+                "start that node with the same coordinators, or restart this one if that node is off for good"
+            };
+            let (address, other) = (spec.address(), cluster.name_of(*other));
+            format!("{name} and {other} have different disks as coordinator {address}; {remedy}")
+        }),
+    };
+    cluster.coordinators.iter().enumerate().filter_map(problem).collect()
 }
 
 fn absence(cluster: &ClusterSettings, situation: &Situation, node: NodeId) -> String {
     let name = cluster.name_of(node);
     if situation.excluded.contains(&node) {
+        let quorum = if situation.rivals.contains(&node) { ", and has quorum with them" } else { "" };
+        let remedy = if cluster.nodes.contains_key(&node) { "" } else { "stop it if it was removed, or " };
         format!(
-            "{name} has another node list, or other votes, coordinators or timers; give all nodes the same file, and restart those whose file has changed"
+            "{name} has another node list, or other votes, coordinators or timers{quorum}; {remedy}give all nodes the same file, and restart those whose file has changed"
         )
     } else {
         format!("{name} is absent; start it, or compare its file and secret with this node's")

@@ -70,6 +70,12 @@ pub struct GroupStatus {
     pub epoch: Option<u32>,
     /// The node to which an operator has moved the group.
     pub moved_to: Option<String>,
+    /// Changes with each `move`, `stop` or `start`. Absent while `cluster check --move` is moving the group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u32>,
+    /// Whether all members had received the group's latest placement when they reported their states.
+    #[serde(skip)]
+    pub is_agreed: bool,
     /// Its resources, in the order in which they start.
     pub resources: Vec<ResourceStatus>,
     /// The nodes that may run it, the preferred first.
@@ -151,6 +157,11 @@ impl GroupStatus {
     pub fn holders(&self) -> impl Iterator<Item = &str> {
         let there = |share: &&ShareStatus| ["starting", "online", "stopping"].contains(&share.state.as_str());
         self.nodes.iter().filter(there).map(|share| share.name.as_str())
+    }
+
+    /// Whether an operator has moved, stopped or started the group since it had `revision`.
+    pub fn is_placed_since(&self, revision: u32) -> bool {
+        self.revision.is_some_and(|current| current != revision)
     }
 
     /// The nodes on which the group's state is unknown.
@@ -242,6 +253,11 @@ impl GroupStatus {
                 .map(|node| spec.name_of(node)),
             epoch: there.and_then(|(_, share)| share.epoch),
             moved_to,
+            revision: (!situation.wishes.is_on_trial(&group.name))
+                .then(|| situation.wishes.revision(&group.name)),
+            is_agreed: situation.members.iter().all(|(node, report)| {
+                share(node).is_none() || report.wishes.agrees(&situation.wishes, &group.name, *node)
+            }),
             failover: readiness::predict(spec, group, situation),
             resources: group.resources.iter().enumerate().map(resource).collect(),
             nodes: group

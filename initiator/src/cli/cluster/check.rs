@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::json;
+use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, sleep};
 
 use super::super::failure::Failure;
 use super::super::output;
-use super::{current, submit};
-use crate::node_daemon::control::AdminCommand;
+use super::super::signals::Signals;
+use super::{ask, current, silent, submit};
+use crate::node_daemon::control::{AdminCommand, Reply, Request, Trial};
 use crate::node_daemon::status::{GroupStatus, Readiness, Status};
 
 /// How long a problem must last to fail the check. Nodes repeat their checks within this time, so it covers
@@ -41,8 +43,11 @@ pub(super) async fn run(path: &Path, json: bool, moves: Option<u64>) -> Result<(
     }
     let mut tried = Vec::new();
     if let Some(wait) = moves {
+        let mut signals = Signals::listen()?;
         for group in &status.groups {
-            tried.extend(prove(path, &status, group, wait, json).await?);
+            if let Some(trial) = plan(&current(path).await?, group, wait)? {
+                tried.extend(prove(path, group, trial, &mut signals, json).await?);
+            }
         }
     }
     let passed = is_sound(&status) && tried.iter().all(|tried| tried.error.is_none());
@@ -93,44 +98,95 @@ pub(super) fn show_findings(status: &Status) {
     }
 }
 
-/// Moves a running group to each of its other nodes that is not drained, and then back.
-async fn prove(
-    path: &Path,
-    status: &Status,
-    group: &GroupStatus,
-    wait: u64,
-    json: bool,
-) -> Result<Vec<Move>, Failure> {
-    let name = &group.name;
-    let holders: Vec<_> = group.holders().collect();
-    let home = match holders[..] {
-        [home] if group.state == "online" && !status.is_drained(home) => home,
+/// Decides whether to move a group, which was in the state `before` when the check began.
+fn plan(status: &Status, before: &GroupStatus, wait: u64) -> Result<Option<Trial>, Failure> {
+    let name = &before.name;
+    let Some(group) = status.group(name) else { return Ok(None) };
+    let Some(revision) = group.revision.and(before.revision) else {
+        return Err(Failure::local(format!(
+            "another check is moving {name}, or the node daemon is older than this program; \
+             if neither is the case, run `cluster start {name}`"
+        )));
+    };
+    if group.is_placed_since(revision) {
+        note_superseded(name);
+        return Ok(None);
+    }
+    match group.holders().collect::<Vec<_>>()[..] {
+        [home] if group.state == "online" && !status.is_drained(home) => {
+            let moved_to = group.moved_to.clone();
+            Ok(Some(Trial { group: name.clone(), home: home.to_owned(), moved_to, revision, wait }))
+        }
         _ => {
             output::note(format_args!(
                 "note: {name} is not moved, because it is not online on exactly one undrained node"
             ));
-            return Ok(Vec::new());
+            Ok(None)
+        }
+    }
+}
+
+fn note_superseded(group: &str) {
+    output::note(format_args!("note: {group} is left alone, because another command has placed it"));
+}
+
+/// Runs a trial, and waits until the daemon has put the group back.
+async fn prove(
+    path: &Path,
+    group: &GroupStatus,
+    trial: Trial,
+    signals: &mut Signals,
+    json: bool,
+) -> Result<Vec<Move>, Failure> {
+    let name = &group.name;
+    let mut daemon = ask(path, &Request::Trial(trial.clone())).await?;
+    daemon.prompt::<Reply>().await?.ok_or_else(|| silent(path))?;
+    let interrupted = || Failure::local("the check was interrupted");
+    let moves = tokio::select! {
+        moves = move_around(path, group, &trial, json) => moves,
+        () = signals.next() => {
+            output::note(format_args!("note: putting {name} back on {}", trial.home));
+            Err(interrupted())
         }
     };
-    let others = group
-        .nodes
-        .iter()
-        .map(|share| share.name.as_str())
-        .filter(|node| *node != home && !status.is_drained(node));
+    drop(daemon.lines.get_mut().shutdown().await);
+    let reply = tokio::select! {
+        reply = daemon.answer() => reply?.ok_or_else(|| silent(path))?,
+        () = signals.next() => return Err(interrupted()),
+    };
+    if let Reply::Refused(reason) = reply {
+        if !current(path).await?.group(name).is_some_and(|group| group.is_placed_since(trial.revision)) {
+            return Err(Failure::local(format!("{reason}; run `cluster start {name}` to end the trial")));
+        }
+        note_superseded(name);
+    }
+    moves
+}
+
+/// Moves a running group to each of its other nodes that is not drained, and then home.
+async fn move_around(
+    path: &Path,
+    group: &GroupStatus,
+    trial: &Trial,
+    json: bool,
+) -> Result<Vec<Move>, Failure> {
+    let &Trial { group: ref name, ref home, revision, wait, .. } = trial;
+    let others = group.nodes.iter().map(|share| &share.name).filter(|node| *node != home);
     let mut moves = Vec::new();
     for node in others.chain([home]) {
-        let order = AdminCommand::Move { group: name.clone(), node: node.to_owned() };
+        let order = AdminCommand::Try { group: name.clone(), node: node.clone(), revision };
         let error = submit(path, &order, wait).await.err().map(|failure| failure.message);
+        let status = current(path).await?;
+        if status.group(name).is_some_and(|group| group.is_placed_since(revision)) {
+            break;
+        }
         match &error {
+            Some(_) if status.is_drained(node) => continue,
             _ if json => {}
             None => output::line(format_args!("{name}: came online on {node}")),
             Some(error) => output::line(format_args!("{name}: FAILED to move to {node}: {error}")),
         }
-        moves.push(Move { group: name.clone(), node: node.to_owned(), error });
-    }
-    // The last move has pinned the group, which would disable its failback.
-    if group.moved_to.is_none() {
-        submit(path, &AdminCommand::Start { group: name.clone() }, 0).await?;
+        moves.push(Move { group: name.clone(), node: node.clone(), error });
     }
     Ok(moves)
 }

@@ -21,6 +21,8 @@ fn status_with_group(quorate: bool, state: &str) -> Status {
         through: None,
         epoch: None,
         moved_to: None,
+        revision: None,
+        is_agreed: false,
         resources: Vec::new(),
         nodes: vec![share],
         failover: Failover { state: Readiness::Unknown, successors: Vec::new(), reasons: Vec::new() },

@@ -62,6 +62,7 @@ use rustc_hash::FxHashMap;
 
 pub use limits::Limits;
 pub use policy::{IoGate, Policy, PolicyEvent, Reaction};
+pub(crate) use probe::designators;
 pub use probe::{Probe, ProbeError, ProbeStep};
 pub use reconnect::{Loss, Reconnect, ReconnectLimits};
 pub(crate) use replay::ClaimKind;

@@ -433,7 +433,7 @@ impl Found {
 }
 
 /// The logical unit's designators: NAA, then EUI-64, then T10 (SPC-4 §7.8.6).
-fn designators(body: &[u8]) -> Vec<String> {
+pub(crate) fn designators(body: &[u8]) -> Vec<String> {
     let hex = |bytes: &[u8]| data_encoding::HEXLOWER.encode(bytes);
     let names = vpd::decode_designations(body);
     let units = names.into_iter().filter(|name| name.association == Association::LogicalUnit);

@@ -31,6 +31,13 @@ impl Origin {
         Self { isid: u32::from_be_bytes([a, b, c, d]), name: checksum(&port.name) }
     }
 
+    /// A number that tells the node from a copy of it with another state directory.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn mark(self) -> u32 {
+        self.isid
+    }
+
     fn has(self, port: &TransportId) -> bool {
         match port {
             TransportId::Port(port) => Self::of(port).isid == self.isid,

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::{CHECK_INTERVAL, CHECK_LIMIT};
 use crate::cluster::keys::NodeId;
 use crate::cluster::membership::Record;
-use crate::cluster::membership::driver::CoordinatorUnit;
+use crate::cluster::membership::driver::{CoordinatorUnit, Identities};
 use crate::iscsi::commands::{ModeSenseCaching, PersistentReadReservation};
 use crate::iscsi::engine::{Error, Session};
 use crate::node_daemon::settings::{ClusterSettings, LunSettings};
@@ -23,19 +23,22 @@ pub(super) struct Coordinator {
     me: NodeId,
     spec: LunSettings,
     unit: CoordinatorUnit,
+    index: usize,
+    identities: Identities,
     session: Option<Session>,
-    /// Whether the last check found a record without this node.
+    /// Whether the last check found a record without this node or its marks.
     is_unlisted: bool,
 }
 
 impl Coordinator {
-    pub(super) const fn new(
+    pub(super) fn new(
         cluster: Arc<ClusterSettings>,
         me: NodeId,
         spec: LunSettings,
         unit: CoordinatorUnit,
+        (index, identities): (usize, Identities),
     ) -> Self {
-        Self { cluster, me, spec, unit, session: None, is_unlisted: false }
+        Self { cluster, me, spec, unit, index, identities, session: None, is_unlisted: false }
     }
 
     /// The time until the next check. A joining node is listed within a few heartbeats.
@@ -102,8 +105,16 @@ impl Coordinator {
             record.cluster == self.cluster.tag
                 && record.nodes.iter().any(|node| self.cluster.nodes.contains_key(node))
         };
-        let content = match Record::decode(&lun.read(0, 1, block_len).await?) {
+        let block = lun.read(0, 1, block_len).await?;
+        let content = match Record::decode(&block) {
             Ok(None) => return Ok(None),
+            Ok(Some(record)) if is_ours(&record) && self.identities.is_foreign(self.index, &block) => {
+                self.is_unlisted = true;
+                let problem = "it serves another cluster with the same name, or nodes that this one has not met; \
+                     start the other nodes if any is off, and give a copy its own coordinator. If the cluster that \
+                     used it is gone for good, zero its first block";
+                return Ok(Some(problem.to_owned()));
+            }
             Ok(Some(record)) if is_ours(&record) => {
                 let votes = self.cluster.nodes.get(&self.me).is_some_and(|node| node.votes > 0);
                 self.is_unlisted = votes && !record.nodes.contains(&self.me);

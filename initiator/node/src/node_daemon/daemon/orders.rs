@@ -3,7 +3,6 @@
 use lunkeep_common::config::nearest;
 
 use super::Daemon;
-use crate::cluster::membership::driver::now;
 use crate::node_daemon::control::{AdminCommand, PendingCommand, Rejection};
 use crate::node_daemon::policy::{Block, DesiredState, EventKind, Place, UpdateOrigin};
 use crate::node_daemon::settings::GroupSettings;
@@ -18,19 +17,20 @@ impl Daemon {
         let order = pending.command.clone();
         if let Some(done) = pending.accept() {
             self.wishes = wishes;
-            self.keeper.keep(&self.wishes, Some(done));
-            self.publish_report(now());
             self.journal.record_node(EventKind::Wish, serde_json::to_string(&order).unwrap_or_default());
+            // The status must show the command by the time that the client has its confirmation.
+            self.decide();
+            self.keeper.keep(&self.wishes, Some(done));
         }
     }
 
-    pub(super) fn voice(&self) -> UpdateOrigin {
+    fn voice(&self) -> UpdateOrigin {
         UpdateOrigin { node: self.me, view: self.snapshots.borrow().view().map_or(0, |view| view.epoch) }
     }
 
     /// Returns the stored state with the command applied, or the reason for rejecting it.
     fn apply_command(&self, order: &AdminCommand) -> Result<DesiredState, Rejection> {
-        if self.snapshots.borrow().view().is_none() {
+        if self.snapshots.borrow().view().is_none() && !matches!(order, AdminCommand::Return { .. }) {
             // A command accepted without quorum could later override a newer command that the majority has
             // accepted.
             return Err(Rejection::NoQuorum(self.cluster.name_of(self.me)));
@@ -50,6 +50,27 @@ impl Daemon {
                 let (group, id) = (group(name)?, node(to)?);
                 check_move(&self.status.borrow(), group, to)?;
                 wishes.set_place(name, Place::On(id.number()), voice);
+            }
+            AdminCommand::Try { group: name, revision, .. }
+            | AdminCommand::Return { group: name, revision, .. }
+                if *revision != wishes.revision(name) =>
+            {
+                return Err(Rejection::Superseded(name.clone()));
+            }
+            AdminCommand::Try { group: name, node: to, .. } => {
+                let (group, id) = (group(name)?, node(to)?);
+                check_move(&self.status.borrow(), group, to)?;
+                wishes.amend_place(name, Place::On(id.number()), true);
+            }
+            AdminCommand::Return { group: name, moved_to, .. } => {
+                group(name)?;
+                let moved_to = moved_to.as_deref().map(node).transpose()?;
+                wishes.amend_place(
+                    name,
+                    moved_to.map_or(Place::Anywhere, |id| Place::On(id.number())),
+                    false,
+                );
+                wishes.pardon(name);
             }
             AdminCommand::Stop { group: name } => {
                 group(name)?;

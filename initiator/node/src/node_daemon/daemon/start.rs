@@ -28,7 +28,7 @@ use crate::node_daemon::error::{FileError, ListenError};
 use crate::node_daemon::guard::Guards;
 use crate::node_daemon::journal::Journal;
 use crate::node_daemon::metrics::Metrics;
-use crate::node_daemon::policy::{Absent, EventKind, Report, Standing};
+use crate::node_daemon::policy::{Absent, EventKind, Report, Standing, marks};
 use crate::node_daemon::readiness::Announcer;
 use crate::node_daemon::settings::{ClusterSettings, secrets};
 use crate::node_daemon::sockets::Sockets;
@@ -85,6 +85,11 @@ pub async fn serve(
     let (member, events) =
         Member::start(member_config(&cluster, node, context.secret.clone(), memory, coordinators.voting))
             .map_err(EndError::local)?;
+    let origin = context.state.origin(context.initiator());
+    wishes.set_origin(node, origin);
+    // A tie-break can begin before the daemon's first decision.
+    let identities = member.identities().clone();
+    identities.set_marks(marks(&cluster, &wishes));
     // Check first that no other daemon runs as this node. A duplicate would close the original's sessions
     // and, on the same host, kill the processes in the original's cgroups.
     member.check_unique().await.map_err(|known| EndError::Usurped { known })?;
@@ -103,8 +108,6 @@ pub async fn serve(
     {
         log_cleanup(&journal, &group, &outcome);
     }
-    let origin = context.state.origin(context.initiator());
-    wishes.set_origin(node, origin);
     let mut factory = SlotFactory {
         context,
         folder,
@@ -144,7 +147,7 @@ pub async fn serve(
         silent: BTreeMap::new(),
         absent: Absent::default(),
         standing: Standing::Ready,
-        checks: Checks::start(&cluster, node, coordinators.checking),
+        checks: Checks::start(&cluster, node, coordinators.checking, &identities),
         announcer: Announcer::default(),
         helper,
         checksum: cluster.checksum(),

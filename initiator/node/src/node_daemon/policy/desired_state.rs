@@ -65,6 +65,10 @@ impl UpdateOrigin {
     }
 }
 
+/// The lowest `Versioned::by` of an amendment, above all node numbers. Each amendment raises it, and an odd one is
+/// a trial.
+const AMENDED: u16 = NodeId::MAX + 1;
+
 /// A versioned value. The higher version wins, then the higher node number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Versioned<T> {
@@ -182,6 +186,27 @@ impl DesiredState {
 
     pub fn set_place(&mut self, group: &str, place: Place, by: impl Into<UpdateOrigin>) {
         update(&mut self.places, group.to_owned(), place, by.into());
+    }
+
+    /// Changes the group's placement on the cluster's own account, or as a trial of `cluster check --move`. The
+    /// version stays, so that an operator's command wins even if it has not arrived here yet.
+    pub fn amend_place(&mut self, group: &str, value: Place, is_trial: bool) {
+        let (version, by) = self.places.get(group).map_or((0, 0), |entry| (entry.version, entry.by));
+        let (version, by) = match (by.max(AMENDED) | 1).checked_add(1 + u16::from(is_trial)) {
+            Some(by) => (version, by),
+            None => (version.saturating_add(1), AMENDED + u16::from(is_trial)),
+        };
+        self.places.insert(group.to_owned(), Versioned { version, by, value });
+    }
+
+    /// A number that changes with each operator's command for the group's placement.
+    pub(crate) fn revision(&self, group: &str) -> u32 {
+        self.places.get(group).map_or(0, |entry| entry.version)
+    }
+
+    /// Whether `cluster check --move` has placed the group.
+    pub(crate) fn is_on_trial(&self, group: &str) -> bool {
+        self.places.get(group).is_some_and(|entry| entry.by > AMENDED && entry.by % 2 == 1)
     }
 
     pub fn set_drained(&mut self, node: NodeId, drained: bool, by: impl Into<UpdateOrigin>) {

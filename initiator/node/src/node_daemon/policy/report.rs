@@ -30,6 +30,9 @@ pub struct Report {
     /// For each coordinator, why the node cannot use it. `None` until the node has run all its checks once.
     #[serde(rename = "q", default, skip_serializing_if = "Option::is_none")]
     pub coordinators: Option<Vec<Option<String>>>,
+    /// For each coordinator, the checksum of its disk's identity, once the node has read it.
+    #[serde(rename = "i", default, skip_serializing_if = "Vec::is_empty")]
+    pub coordinator_disks: Vec<Option<u32>>,
 }
 
 impl Report {

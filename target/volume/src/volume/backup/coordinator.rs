@@ -1,6 +1,8 @@
 //! Recognises the coordinator LUN of a cluster, from which no node is ever fenced.
 
-use lunkeep_common::claim_format::COORDINATOR_MAGIC;
+use std::io::IoSlice;
+
+use lunkeep_common::claim_format::{COORDINATOR_MAGIC, COORDINATOR_OWNERS_AT};
 use lunkeep_common::compare::is_zero;
 
 use crate::image::{BlockStatus, Disk, DiskError};
@@ -31,6 +33,15 @@ pub(super) fn is_coordinator(disk: &dyn Disk) -> Result<bool, DiskError> {
         at += len;
     }
     Ok(true)
+}
+
+/// Makes a coordinator forget which hosts used it, so that rebuilt ones can. It keeps the last winners.
+pub(super) fn clear_owners(disk: &dyn Disk) -> Result<(), DiskError> {
+    let mut block = vec![0; disk.geometry().logical_block as usize];
+    disk.read_at(&mut block, 0)?;
+    block.iter_mut().skip(COORDINATOR_OWNERS_AT).for_each(|byte| *byte = 0);
+    disk.write_at(&[IoSlice::new(&block)], 0)?;
+    disk.close()
 }
 
 /// Makes a coordinator unused, so that a cluster of any name can use it.

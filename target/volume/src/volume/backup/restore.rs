@@ -177,6 +177,9 @@ fn restore_lun(
         let naa = Naa::generate(random.to_be_bytes());
         (naa, naa.to_string())
     } else {
+        if is_coordinator {
+            coordinator::clear_owners(&*new.open()?).map_err(at(path))?;
+        }
         // Raise the epoch of the LUN's claim record, which is either in the metadata area or in the disk's
         // last MiB. If the metadata area has the record, leave the last MiB alone, because it then holds user
         // data.

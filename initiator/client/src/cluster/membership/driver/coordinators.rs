@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
-use lunkeep_common::scsi::Lun;
+use lunkeep_common::scsi::{Lun, vpd};
 use lunkeep_common::text::{TargetAddress, url};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 
+use super::identities::Identities;
+use crate::block::delivery::designators;
 use crate::cluster::claim::driver::wire::{self, RecordPlace};
 use crate::cluster::claim::{Answer, Command};
 use crate::cluster::membership::{CoordinatorRequest, Proposal, Race, Reply, Verdict};
@@ -41,7 +43,16 @@ struct Link {
 #[derive(Debug)]
 struct Coordinator {
     unit: CoordinatorUnit,
+    index: usize,
+    identities: Identities,
     link: Mutex<Option<Link>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Survey,
+    Record,
+    TieBreak,
 }
 
 /// The cluster's coordinators, in configuration order.
@@ -50,21 +61,37 @@ pub(super) struct Coordinators {
     cluster: NonZeroU16,
     /// The timeout of one command.
     limit: Duration,
+    identities: Identities,
     units: Arc<[Coordinator]>,
 }
 
 impl Coordinators {
-    pub(super) fn new(cluster: NonZeroU16, limit: Duration, units: Vec<CoordinatorUnit>) -> Self {
-        let units = units.into_iter().map(|unit| Coordinator { unit, link: Mutex::new(None) }).collect();
-        Self { cluster, limit, units }
+    pub(super) fn new(
+        cluster: NonZeroU16,
+        limit: Duration,
+        units: Vec<CoordinatorUnit>,
+        identities: &Identities,
+    ) -> Self {
+        let coordinator = |(index, unit)| Coordinator {
+            unit,
+            index,
+            identities: identities.clone(),
+            link: Mutex::new(None),
+        };
+        let units = units.into_iter().enumerate().map(coordinator).collect();
+        Self { cluster, limit, identities: identities.clone(), units }
     }
 
     /// Keeps a session to each coordinator. Never returns.
     pub(super) async fn keep_sessions(self) {
         loop {
             for coordinator in self.units.iter() {
-                let look = coordinator.run(&Command::TestUnitReady);
-                if !matches!(timeout(self.limit, look).await, Ok(Ok(_))) {
+                let look = async {
+                    coordinator.run(&Command::TestUnitReady).await?;
+                    // The target may serve another disk under the same number.
+                    coordinator.identify(&coordinator.link().await?.session).await
+                };
+                if !matches!(timeout(self.limit, look).await, Ok(Ok(()))) {
                     tracing::debug!(target = %coordinator.unit.target, "a coordinator is unreachable");
                     *coordinator.link.lock().await = None;
                 }
@@ -82,17 +109,22 @@ impl Coordinators {
         superseded: oneshot::Receiver<()>,
     ) -> Verdict {
         let count = u8::try_from(self.units.len()).unwrap_or(u8::MAX);
+        let purpose = match proposal {
+            Proposal { epoch: 0, .. } => Purpose::Survey,
+            Proposal { agreed: true, .. } => Purpose::Record,
+            Proposal { agreed: false, .. } => Purpose::TieBreak,
+        };
         let mut race = Race::new(self.cluster, proposal, count);
         tokio::select! {
             biased;
             // The next proposal comes before a race has finished yielding. Without the epochs that this one
             // has read, a node whose state is older than the record would never overtake it.
             _ = superseded => race.abandon(),
-            verdict = self.race(&mut race, pause) => verdict,
+            verdict = self.race(&mut race, purpose, pause) => verdict,
         }
     }
 
-    async fn race(&self, race: &mut Race, pause: Duration) -> Verdict {
+    async fn race(&self, race: &mut Race, purpose: Purpose, pause: Duration) -> Verdict {
         if !pause.is_zero() {
             sleep(pause).await;
         }
@@ -103,8 +135,25 @@ impl Coordinators {
                     sleep(self.limit).await;
                     Reply::Good
                 }
-                CoordinatorRequest::Read { coordinator } => self.run(coordinator, Command::ReadRecord).await,
-                CoordinatorRequest::Swap { coordinator, expected, new } => {
+                CoordinatorRequest::Read { coordinator }
+                    if purpose == Purpose::TieBreak && !self.identities.is_shared(coordinator.into()) =>
+                {
+                    Reply::Unreachable
+                }
+                CoordinatorRequest::Read { coordinator } => {
+                    match self.run(coordinator, Command::ReadRecord).await {
+                        Reply::Block(block) if self.identities.is_foreign(coordinator.into(), &block) => {
+                            race.skip(&block);
+                            continue;
+                        }
+                        reply => reply,
+                    }
+                }
+                CoordinatorRequest::Swap { coordinator, expected, mut new } => {
+                    // New nodes survey before they know each other's marks.
+                    if purpose != Purpose::Survey {
+                        self.identities.mark(coordinator.into(), &mut new);
+                    }
                     self.run(coordinator, Command::WriteRecord { expected, new }).await
                 }
             };
@@ -194,6 +243,20 @@ impl Coordinator {
         Ok(answer)
     }
 
+    /// Reads the disk's identity, if it has one.
+    async fn identify(&self, session: &Session) -> Result<(), Error> {
+        match session.lun(self.unit.lun).vital_product_data(vpd::DEVICE_IDENTIFICATION).await {
+            Ok(page) => {
+                if let Some(identity) = designators(&page).first() {
+                    self.identities.set_disk(self.index, identity);
+                }
+                Ok(())
+            }
+            Err(Error::Command { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     async fn link(&self) -> Result<Link, Error> {
         let mut link = self.link.lock().await;
         if let Some(link) = &*link {
@@ -203,6 +266,7 @@ impl Coordinator {
         let session = initiator.login(portal, target).await?;
         let unit = session.lun(*lun);
         unit.ready().await?;
+        self.identify(&session).await?;
         let block_len = unit.read_capacity().await?.block_len;
         let force_unit_access = match unit.run(&ModeSenseCaching).await {
             Ok(header) => header.dpo_fua,

@@ -31,7 +31,7 @@ use crate::cluster::keys::NodeId;
 
 impl Machine {
     pub(super) fn agree(&mut self) {
-        if self.suspects_duplicate() || !self.recover_epochs() {
+        if self.yield_to_rivals() || self.suspects_duplicate() || !self.recover_epochs() {
             return;
         }
         self.accept();
@@ -213,13 +213,18 @@ impl Machine {
             (!moved_on && !knows).then(|| self.withdrawn.map_or(heard, |at| at.min(heard)) + release)
         });
         let Some(until) = until.max().filter(|&until| until > self.now) else { return true };
+        self.withdraw();
+        self.try_at(until);
+        false
+    }
+
+    /// Stops supporting the accepted ballot.
+    pub(super) const fn withdraw(&mut self) {
         if self.withdrawn.is_none() {
             self.withdrawn = Some(Duration::from_micros(self.stamp));
             self.ballot.status = BallotStatus::Withdrawn;
             self.next_heartbeat = self.now;
         }
-        self.try_at(until);
-        false
     }
 
     fn try_at(&mut self, at: Duration) {

@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
 use bytes::{Buf, BufMut, TryGetError};
-use lunkeep_common::claim_format::COORDINATOR_MAGIC as MAGIC;
+use lunkeep_common::claim_format::{COORDINATOR_MAGIC as MAGIC, COORDINATOR_OWNERS_AT};
 
 use super::identity::SURVEY_EPOCH;
 use super::state::{Proposal, epoch};
@@ -32,6 +32,7 @@ use crate::limits::{COORDINATOR_ROUNDS_MAX, NODES_MAX};
 
 /// The encoded length of a record. It fits the smallest block, of 512 bytes.
 const LEN: usize = 24 + 2 * NODES_MAX;
+const _: () = assert!(LEN == COORDINATOR_OWNERS_AT);
 /// The rounds in each survey's range of epochs. They must last until a view is recorded.
 const ROUNDS_PER_SURVEY: u64 = 1 << 15;
 /// Keeps rounds well below 2^21, where the versions of operators' commands stop increasing with them.
@@ -48,7 +49,7 @@ const SURVEYS_MAX: u64 = 32;
 /// | 20 to 147 | the nodes, two bytes each |
 /// | 148 to 151 | CRC-32C of all before |
 ///
-/// A block of zeroes means that the coordinator is unused.
+/// A block of zeroes means that the coordinator is unused. The rest of the block may identify the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The cluster's tag.
@@ -224,6 +225,13 @@ impl Race {
     /// The outcome if the race ends before its last step. It wins nothing, but reports the epochs read.
     pub(crate) const fn abandon(&self) -> Verdict {
         Verdict { won: 0, ..self.verdict }
+    }
+
+    /// Gives up the current coordinator, whose first block is `block`, because it serves another cluster.
+    pub(crate) fn skip(&mut self, block: &[u8]) {
+        let epoch = Record::decode(block).ok().flatten().map_or(0, |record| record.epoch);
+        self.verdict.newest = self.verdict.newest.max(epoch);
+        self.next(false);
     }
 
     /// Supplies the result of the current step.

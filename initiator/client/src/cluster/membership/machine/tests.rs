@@ -1,4 +1,4 @@
-//! Nodes with a slow CPU or disk.
+//! Nodes with a slow CPU or disk, or with different coordinators.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Config, Event, Machine, Secret, Timing};
+use super::{Config, Event, Machine, Secret, Timing, Verdict};
 use crate::cluster::keys::NodeId;
 
 const NODES: u16 = 8;
@@ -170,4 +170,38 @@ fn heartbeats_stop_while_a_state_file_write_is_stalled() {
     let second = machine.poll_store().unwrap();
     machine.stored(4 * limit, second);
     assert!(transmits(&mut machine, 4 * limit + Timing::DEFAULT.interval));
+}
+
+/// Runs two nodes for five seconds. Each wins every race, as if it had a coordinator of its own. Node 1 never
+/// hears node 2, so that they cannot merge.
+fn halves(second_hears_first: bool) -> [Machine; 2] {
+    let mut pair = [1, 2].map(|number| {
+        let nodes = ids().take(2).map(|id| (id, 1)).collect();
+        let config = Config { nodes, coordinators: 1, ..machine(NodeId::new(number).unwrap()).config };
+        Machine::new(config, Secret::new("test", b""), None, Duration::ZERO).unwrap()
+    });
+    // Let node 1 send heartbeats instead of probes.
+    pair[0].check_record(NodeId::new(2).unwrap(), None);
+    for now in (0..250).map(|tick| 20 * tick * MS) {
+        for machine in &mut pair {
+            machine.poll_store().into_iter().for_each(|durable| machine.stored(now, durable));
+            machine.handle_timeout(now);
+            if let Some(proposal) = machine.poll_race() {
+                machine.raced(now, Verdict { epoch: proposal.epoch, won: 1, newest: 0 });
+            }
+        }
+        while let Some(transmit) = pair[0].poll_transmit().filter(|_| second_hears_first) {
+            pair[1].handle_datagram(now, 0, &transmit.datagram);
+        }
+    }
+    pair
+}
+
+#[test]
+fn half_that_has_won_a_tie_elsewhere_is_a_rival() {
+    for hears in [true, false] {
+        let [first, second] = halves(hears);
+        assert!(first.view(first.now).is_some() && second.view(second.now).is_some());
+        assert_eq!(second.rivals().contains(&first.config.node), hears);
+    }
 }

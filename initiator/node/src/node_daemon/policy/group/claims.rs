@@ -77,8 +77,14 @@ impl Group {
             Some(report) => {
                 report.groups.get(&self.spec.name).is_some_and(|share| share.disowns == Some(held))
             }
-            None => self.is_gone(now, known.node, situation),
+            None => self.is_gone(now, known.node, situation) && !self.has_own_quorum(known.node),
         }
+    }
+
+    /// Whether `node`, which holds the LUN, took it while this node had quorum without it. Two sides with
+    /// different configurations that cannot hear each other would otherwise take the LUN in turns.
+    pub(super) fn has_own_quorum(&self, node: NodeId) -> bool {
+        self.absent.get(&node).is_some_and(|since| Some(*since) <= self.lost_after)
     }
 
     /// Whether `node` has been absent long enough for this node to take over the group. With
