@@ -146,10 +146,9 @@ fn lock_holder_on_same_host_is_fenced_only_if_dead() {
     a.kill();
     b.kill();
     assert_eq!(write(&rig, &[]), Some(7));
-    let take =
-        |name| run(&rig, &["lock", &url, name, "--holder-timeout", "0"], &["--wait", "2", "--", "true"]);
-    take("b").expect_success();
-    assert_eq!(take("c").code(), Some(11));
+    let take = |name, wait| run(&rig, &["lock", &url, name, "--holder-timeout", "0"], &[wait, "--", "true"]);
+    take("b", "--no-wait").expect_success();
+    assert_eq!(take("c", "--wait=3").code(), Some(11));
     c.signal(Signal::TERM);
     assert_eq!(exit_code(&mut c), Some(143), "{c}");
 }

@@ -4,6 +4,7 @@
 mod contention;
 mod identity;
 mod layouts;
+mod leases;
 mod locks;
 mod node;
 mod paths;

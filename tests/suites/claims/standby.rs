@@ -1,5 +1,6 @@
 //! When a standby must not take over, and how a replaced owner's command is stopped.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -26,7 +27,15 @@ fn write(block: u64, len: usize) -> Io {
 }
 
 async fn open(rig: &Rig, node: u8) -> Claimed {
-    let portal = rig.target.portal();
+    open_at(rig, rig.target.portal(), node, None).await
+}
+
+pub(super) async fn open_at(
+    rig: &Rig,
+    portal: SocketAddr,
+    node: u8,
+    lease_timeout: Option<Duration>,
+) -> Claimed {
     let name = format!("iqn.2026-11.org.example:standby{node}-{}", portal.port()).parse().unwrap();
     let engine = Config::new(Identity { name, isid: Isid([0x80, 0, 0, 0, 0, node]) }).unwrap();
     let (portal, target) = (portal.to_string().parse().unwrap(), rig.target.iqn().parse().unwrap());
@@ -35,6 +44,7 @@ async fn open(rig: &Rig, node: u8) -> Claimed {
     let (node, mode) = (NodeId::new(node.into()).unwrap(), Mode::Exclusive { fence_reads: true });
     let mut options = ClaimOptions::default();
     options.heartbeat = true;
+    options.lease_timeout = lease_timeout;
     Claimed::open_with(ClaimedConfig::new(lun, 7.try_into().unwrap(), node, mode), options).await.unwrap()
 }
 

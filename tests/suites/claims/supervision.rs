@@ -26,7 +26,7 @@ const STUBBORN: &str = r#"
 "#;
 
 /// Runs `check` for all cases at once, each with its own target.
-fn check_in_parallel<T: Send>(cases: impl IntoIterator<Item = T>, check: impl Fn(&Rig, T) + Sync) {
+pub(super) fn check_in_parallel<T: Send>(cases: impl IntoIterator<Item = T>, check: impl Fn(&Rig, T) + Sync) {
     std::thread::scope(|scope| {
         for case in cases {
             scope.spawn(|| check(&Rig::new(), case));
@@ -35,7 +35,7 @@ fn check_in_parallel<T: Send>(cases: impl IntoIterator<Item = T>, check: impl Fn
 }
 
 /// `words` is a subcommand and its flags. The script runs in the rig's directory.
-fn command(rig: &Rig, url: &str, state: &str, words: &str, script: &str) -> Command {
+pub(super) fn command(rig: &Rig, url: &str, state: &str, words: &str, script: &str) -> Command {
     let mut words = words.split(' ');
     let mut command = Command::new(PROGRAMS.initiator);
     command.args(words.next()).arg(url).args(words).args(["--state", state, "--", "sh", "-c", script]);
@@ -43,11 +43,11 @@ fn command(rig: &Rig, url: &str, state: &str, words: &str, script: &str) -> Comm
     command
 }
 
-fn start(rig: &Rig, words: &str, script: &str) -> Daemon {
+pub(super) fn start(rig: &Rig, words: &str, script: &str) -> Daemon {
     Daemon::start(&mut command(rig, &rig.target.url(0), "first", words, script))
 }
 
-fn start_behind_relay(rig: &Rig, words: &str, script: &str) -> (Daemon, ValveRelay) {
+pub(super) fn start_behind_relay(rig: &Rig, words: &str, script: &str) -> (Daemon, ValveRelay) {
     let relay = ValveRelay::to(rig.target.portal());
     let url = rig.target.url(0).replace(&rig.target.portal().to_string(), &relay.portal().to_string());
     (Daemon::start(&mut command(rig, &url, "first", words, script)), relay)
@@ -55,14 +55,14 @@ fn start_behind_relay(rig: &Rig, words: &str, script: &str) -> (Daemon, ValveRel
 
 /// The rest of the output line that starts with `name`.
 #[track_caller]
-fn value(holder: &Daemon, name: &str) -> String {
+pub(super) fn value(holder: &Daemon, name: &str) -> String {
     holder.wait_for_output(|lines| {
         lines.iter().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
     })
 }
 
 #[track_caller]
-fn pid(holder: &Daemon, name: &str) -> Pid {
+pub(super) fn pid(holder: &Daemon, name: &str) -> Pid {
     Pid::from_raw(value(holder, name).parse().unwrap()).unwrap()
 }
 
@@ -71,9 +71,14 @@ fn workers(holder: &Daemon) -> [Pid; 2] {
     [pid(holder, "detached"), pid(holder, "timed")]
 }
 
+/// The state letter of proc_pid_stat(5). `None` if the process has ended.
+pub(super) fn state(pid: Pid) -> Option<char> {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
+    stat.rsplit_once(") ")?.1.chars().next().filter(|state| *state != 'Z')
+}
+
 fn is_running(pid: Pid) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
-    stat.is_ok_and(|stat| !stat.contains(") Z "))
+    state(pid).is_some()
 }
 
 #[track_caller]
@@ -251,8 +256,10 @@ fn lock_holder_kills_its_process_tree_if_target_is_unreachable() {
 /// Starts a standby whose COMMAND reports whether the COMMAND of `owner` still runs.
 fn start_successor(rig: &Rig, owner: &Daemon) -> Daemon {
     let worker = workers(owner)[0];
-    let probe =
-        format!("grep -qs sleep /proc/{}/comm && echo old runs || echo old dead", worker.as_raw_nonzero());
+    let probe = format!(
+        "case $(cat /proc/{}/stat) in *'(sleep) T'*) echo old suspended;; *'(sleep) '[RS]*) echo old runs;; *) echo old dead; esac",
+        worker.as_raw_nonzero()
+    );
     let words = "claim --standby --standby-timeout 4";
     let standby = Daemon::start(&mut command(rig, &rig.target.url(0), "next", words, &probe));
     standby.wait_for_log("standing by");
@@ -262,8 +269,9 @@ fn start_successor(rig: &Rig, owner: &Daemon) -> Daemon {
 #[test]
 fn self_fence_ends_command_before_successor_starts() {
     check_in_parallel(
-        [(" --self-fence=4", true), (" --self-fence=4", false), ("", true)],
+        [(" --self-fence=4", true), (" --self-fence=4", false), (" --allow-overlap", true)],
         |rig, (flag, cut)| {
+            let overlaps = flag.ends_with("overlap");
             let words = format!("claim --standby --standby-timeout 600 --patience 600 --grace 600{flag}");
             let (mut owner, relay) = start_behind_relay(rig, &words, &format!("{STUBBORN} wait"));
             let standby = start_successor(rig, &owner);
@@ -275,8 +283,8 @@ fn self_fence_ends_command_before_successor_starts() {
             } else {
                 owner.signal(Signal::STOP)
             }
-            assert_eq!(value(&standby, "old"), if flag.is_empty() { "runs" } else { "dead" }, "{owner}");
-            if !flag.is_empty() {
+            assert_eq!(value(&standby, "old"), if overlaps { "runs" } else { "dead" }, "{owner}");
+            if !overlaps {
                 relay.set(Valve::Open);
                 owner.signal(Signal::CONT);
                 assert_eq!(exit_code(&mut owner), Some(10), "{owner}");
@@ -285,17 +293,18 @@ fn self_fence_ends_command_before_successor_starts() {
     );
 }
 
-/// With `--self-fence`, the old owner's command must be dead before the standby starts its own command.
+/// The owner parks a LUN whose content was replaced, which lets the standby start without a wait.
 #[test]
-fn self_fence_option_kills_child_process_when_lun_data_is_reset() {
-    check_in_parallel([(" --self-fence=4", "dead"), ("", "runs")], |rig, (flag, expected)| {
+fn command_stops_before_successor_starts_when_lun_data_is_reset() {
+    let cases = [(" --self-fence=4", "dead"), ("", "suspended or dead"), (" --allow-overlap", "runs")];
+    check_in_parallel(cases, |rig, (flag, expected)| {
         PROGRAMS.ctl(&rig.target, &["lun", "remove", "0"]);
         PROGRAMS.ctl(&rig.target, &["lun", "add", &format!("{},size=8M", rig.folder.name("reset.vhdx"))]);
         PROGRAMS.ctl(&rig.target, &["lun", "snapshot", "0"]);
         let owner = start(rig, &format!("claim --standby --grace 600{flag}"), &format!("{STUBBORN} wait"));
         let standby = start_successor(rig, &owner);
         PROGRAMS.ctl(&rig.target, &["lun", "reset", "0", "--force"]);
-        assert_eq!(value(&standby, "old"), expected, "{owner}");
+        assert!(expected.contains(&value(&standby, "old")), "{flag}: {standby}{owner}");
     });
 }
 
@@ -316,6 +325,7 @@ fn invalid_self_fence_flag_combinations_are_usage_errors() {
         "--self-fence --force -- true",
         "--self-fence --standby --socket unused",
         "--self-fence --standby --early -- true",
+        "--self-fence --standby --allow-overlap -- true",
         "--self-fence=0.1 --standby -- true",
     ] {
         let refused = rig.run(1, &flags.split(' ').collect::<Vec<_>>());

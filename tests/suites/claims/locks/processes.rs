@@ -168,7 +168,8 @@ fn fenced_lock_holder_terminates_its_child_process() {
 fn fenced_lock_holder_exits_with_10_even_after_sigterm() {
     let served = serve();
     let script = "trap 'echo asked' TERM; echo ready; while :; do sleep 0.05; done";
-    let mut held = start_lock(&served, "one", &["a"], script);
+    // With a lease, the command would be killed without a SIGTERM.
+    let mut held = start_lock(&served, "one", &["a", "--allow-overlap"], script);
     let said = |held: &Daemon, word| {
         held.wait_for_output(|lines| lines.iter().any(|line| line == word).then_some(()))
     };
