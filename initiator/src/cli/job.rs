@@ -5,11 +5,11 @@
 //! supervisor, which suspends COMMAND when they stay away, even if this process is frozen.
 
 use std::ffi::OsString;
-use std::future::poll_fn;
-use std::task::Poll;
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
 
@@ -78,17 +78,13 @@ impl Limits {
 
     /// Waits until any lease changes. Cancel-safe.
     async fn changed(&mut self) {
-        let changes = self.leases.iter_mut().map(|lease| async {
-            if lease.changed().await.is_err() {
-                std::future::pending::<()>().await;
+        let mut changes: FuturesUnordered<_> = self.leases.iter_mut().map(watch::Receiver::changed).collect();
+        while let Some(change) = changes.next().await {
+            if change.is_ok() {
+                return;
             }
-        });
-        let mut changes: Vec<_> = changes.map(Box::pin).collect();
-        poll_fn(|context| {
-            let any = changes.iter_mut().any(|change| change.as_mut().poll(context).is_ready());
-            if any { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
+        }
+        std::future::pending().await
     }
 
     /// Waits until COMMAND may start.
@@ -192,8 +188,11 @@ impl Job {
             };
             for _ in 0..STARTS_MAX {
                 limits.valid().await?;
-                let lease = limits.deadlines(suspend_at, grace);
-                suspend_at = lease.suspend_at;
+                let lease = || {
+                    let lease = limits.deadlines(suspend_at, grace);
+                    suspend_at = lease.suspend_at;
+                    lease
+                };
                 let started = Supervised::start(program.clone(), grace, lease).await;
                 command = started.map_err(|error| Failure::local(error.to_string()))?;
                 if command.is_some() {

@@ -19,7 +19,7 @@ const CLAIM: &str = "claim --standby --standby-timeout 1";
 const LOCK: &str = "lock name --holder-timeout 1";
 
 /// Ignores SIGTERM, and writes from a new process each time, in a session of its own.
-const OLD: &str = r#"trap '' TERM; setsid sh -c 'while (echo old >>log); do sleep 0.05; done' & wait"#;
+const OLD: &str = r#"trap '' TERM; echo old >>log; echo started; setsid sh -c 'while (echo old >>log); do sleep 0.05; done' & wait"#;
 const NEW: &str = "echo new >>log";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,9 +42,9 @@ fn overlaps(rig: &Rig) -> bool {
 
 fn start_owner(rig: &Rig, words: &str) -> (Daemon, ValveRelay) {
     rig.folder.write("log", "");
-    let started = start_behind_relay(rig, &format!("{words} --grace 600"), OLD);
-    wait_until("the owner's command runs", || log(rig).contains("old"));
-    started
+    let (owner, relay) = start_behind_relay(rig, &format!("{words} --grace 600"), OLD);
+    value(&owner, "started");
+    (owner, relay)
 }
 
 fn start_successor(rig: &Rig, node: &str, words: &str, script: &str) -> Daemon {

@@ -41,6 +41,8 @@ pub struct Program {
 /// The entry point of the supervisor process.
 pub fn main() -> io::Result<()> {
     let input = receive_input()?;
+    // An empty line tells the owner that this process has been loaded.
+    rustix::io::write(io::stdin(), b"\n")?;
     serve(|Program { name, arguments, environment, foreground }| {
         let mut command = Command::new(&name);
         command.args(arguments).envs(environment).stdin(input);
@@ -106,16 +108,22 @@ pub struct Supervised {
 impl Supervised {
     /// Starts `program` under a supervisor, and returns once it is running. Descendants that outlive it get
     /// `grace` between SIGTERM and SIGKILL. Returns `None` if the lease ran out before it could start.
-    pub async fn start(program: Program, grace: Duration, lease: Lease) -> io::Result<Option<Self>> {
+    pub async fn start(
+        program: Program,
+        grace: Duration,
+        lease: impl FnOnce() -> Lease,
+    ) -> io::Result<Option<Self>> {
         let foreground = program.foreground;
         let (supervisor, socket) = spawn_supervisor(foreground)
             .map_err(|error| io::Error::other(format!("cannot start the supervisor process: {error}")))?;
         let (reader, mut writer) = socket.into_split();
-        // Ignore a failed send: if the supervisor has died, the first read detects it.
-        drop(send(&mut writer, &Start { program, leftovers: Some(grace), lease }).await);
+        let mut replies = BufReader::new(reader).lines();
+        // Take the lease only when the supervisor runs, because loading it can outlast a lease. Ignore errors:
+        // if the supervisor has died, the next read detects it.
+        drop(replies.next_line().await);
+        drop(send(&mut writer, &Start { program, leftovers: Some(grace), lease: lease() }).await);
         let (requests, queue) = mpsc::unbounded_channel();
         tasks::spawn(forward(writer, queue));
-        let replies = BufReader::new(reader).lines();
         let mut this = Self { supervisor, requests, replies, cleanup: None, backstop: None };
         let reply = loop {
             match timeout(RESUME_INTERVAL, this.receive()).await {
