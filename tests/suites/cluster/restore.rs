@@ -192,10 +192,10 @@ impl Cluster {
         self.wait_for_owner("b");
     }
 
-    /// The starts of the group, and the interruptions of a's claim.
+    /// The starts of the group, and the interruptions of a's claim. A busy machine can also expire its lease.
     fn disturbances(&self) -> usize {
         let events = self.read("a/events.jsonl");
-        self.read("starts").lines().count() + events.matches("\"suspended\"").count()
+        self.read("starts").lines().count() + events.matches("the target does not respond").count()
     }
 
     /// Copies a's state directory, as cloning its machine does.

@@ -100,7 +100,7 @@ impl Known {
 mod tests {
     use super::*;
 
-    const STORED: &[u8] = include_bytes!("../../../../../../fixtures/coordinator-owners-1.bin");
+    const STORED: &[u8] = include_bytes!("../../../../testdata/coordinator-owners-1.bin");
 
     fn node(disk: &str, marks: &[u32]) -> Identities {
         let identities = Identities::new(1);

@@ -110,7 +110,7 @@ fn incarnation_number_is_reused_if_identity_check_is_skipped() {
     cluster.boot(1, None, "new");
     cluster.hosts[2].machine.checks.values_mut().for_each(|check| *check = Check::Passed);
     cluster.run(4000);
-    assert_eq!(cluster.admitted(), Some((1, "old".into())), "peers keep the state of its predecessor");
+    assert_eq!(cluster.admitted(), Some((1, "old".into())), "peers take it for its predecessor");
 }
 
 #[test]
