@@ -25,7 +25,7 @@ use summary::{Failover, Summary};
 use timeline::Fault;
 
 const HELP: &str = "\
-Usage: tests/bench-failover [--failovers N] [--parallel N] [--only FAULT]... [--json FILE] [--plot FILE.svg] [--help]
+Usage: tests/bench-failover [--failovers N] [--parallel N] [--only FAULT]... [--timers NAME]... [--json FILE] [--plot FILE.svg] [--help]
 
 Starts clusters of three nodes as real processes, each with a program that writes tagged records to a LUN all the time. The LUN's owner is
 killed (kill), paused (freeze), disconnected (cut), disconnected from the other nodes only (split) or asked to hand over (move), and another
@@ -37,6 +37,7 @@ timers with `allow_overlap`, whose overlaps are only counted.
   --failovers N    total number of failovers (45)
   --parallel N     clusters at a time (1); use 1 for accurate times
   --only FAULT     this fault alone: kill, freeze, cut, split or move; may be given several times
+  --timers NAME    these clusters alone: default, aggressive or allow_overlap; may be given several times
   --json FILE      write each failover with its steps, in microseconds
   --plot FILE.svg  draw the outages
   --target-program FILE, --initiator-program FILE
@@ -50,6 +51,7 @@ struct Arguments {
     failovers: usize,
     parallel: usize,
     faults: Vec<Fault>,
+    timers: Vec<&'static Timers>,
     json: Option<PathBuf>,
     plot: Option<PathBuf>,
     programs: Programs,
@@ -105,8 +107,15 @@ fn parse(words: Vec<String>) -> Result<Arguments, String> {
     let this = std::env::current_exe().map_err(|error| error.to_string())?;
     let beside = |name: &str| this.with_file_name(name).display().to_string();
     let programs = Programs { target: beside("lunkeep-target"), initiator: beside("lunkeep-initiator") };
-    let mut arguments =
-        Arguments { failovers: 45, parallel: 1, faults: Vec::new(), json: None, plot: None, programs };
+    let mut arguments = Arguments {
+        failovers: 45,
+        parallel: 1,
+        faults: Vec::new(),
+        timers: Vec::new(),
+        json: None,
+        plot: None,
+        programs,
+    };
     let mut words = words.into_iter();
     while let Some(flag) = words.next() {
         let mut value = || words.next().ok_or(format!("{flag} needs a value"));
@@ -122,6 +131,11 @@ fn parse(words: Vec<String>) -> Result<Arguments, String> {
                 let fault = Fault::ALL.into_iter().find(|fault| fault.name() == name);
                 arguments.faults.push(fault.ok_or(format!("there is no fault {name:?}"))?);
             }
+            "--timers" => {
+                let name = value()?;
+                let timers = TIMERS.iter().find(|timers| timers.name == name);
+                arguments.timers.push(timers.ok_or(format!("there are no timers {name:?}"))?);
+            }
             "--json" => arguments.json = Some(value()?.into()),
             "--plot" => arguments.plot = Some(value()?.into()),
             "--target-program" => arguments.programs.target = value()?,
@@ -132,6 +146,9 @@ fn parse(words: Vec<String>) -> Result<Arguments, String> {
     if arguments.faults.is_empty() {
         arguments.faults = Fault::ALL.into();
     }
+    if arguments.timers.is_empty() {
+        arguments.timers = TIMERS.iter().collect();
+    }
     Ok(arguments)
 }
 
@@ -141,10 +158,14 @@ fn run(arguments: &Arguments) -> Option<Summary> {
     let summary = Mutex::new(Summary::new(arguments.parallel));
     let failed = AtomicBool::new(false);
     // Use at least one cluster per timer set, regardless of `--parallel`.
-    let clusters = arguments.parallel.max(TIMERS.len());
+    let clusters = arguments.parallel.max(arguments.timers.len());
     let works = (0..clusters).map(|cluster| {
         let count = (arguments.failovers + cluster) / clusters;
-        (&TIMERS[cluster % TIMERS.len()], count, Random::new(seed.wrapping_add(cluster as u64)))
+        (
+            arguments.timers[cluster % arguments.timers.len()],
+            count,
+            Random::new(seed.wrapping_add(cluster as u64)),
+        )
     });
     let works = Mutex::new(works);
     thread::scope(|scope| {

@@ -90,7 +90,9 @@ impl Cleanup {
     }
 
     async fn try_run(self, mut stops: Stops) -> io::Result<Vec<Cleaned>> {
-        let (directory, configured) = (self.directory.clone(), self.configured);
+        let (directory, mut configured) = (self.directory.clone(), self.configured);
+        // A guard that finds no directory stops its resources from memory. A new record would block the group.
+        configured.retain(|record| !matches!(stops.get(&record.resource), Some(Ok(()))));
         let only_if_lost = self.only_if_lost;
         let list = move || {
             prepare(&directory, if only_if_lost && directory.exists() { Vec::new() } else { configured })

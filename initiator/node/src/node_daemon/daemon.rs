@@ -116,7 +116,14 @@ impl Daemon {
                     return Err(EndError::Local("the membership service has stopped".into()));
                 },
                 Some((group, life, news)) = runners.recv() => self.on_resource_event(group, life, news),
-                Some((group, news)) = storage.recv() => self.on_storage_event(group, news),
+                Some((group, news)) = storage.recv() => {
+                    // Every LUN is confirmed several times a second, so leave those to the next tick.
+                    let is_routine = matches!(news, StorageEvent::Confirmed(_));
+                    self.on_storage_event(group, news);
+                    if is_routine {
+                        continue;
+                    }
+                }
                 Some(asked) = orders.recv() => self.order(asked),
                 Some(loaded) = loaded.recv() => self.reload(loaded),
                 Some(()) = ends.recv() => {
