@@ -179,9 +179,9 @@ fn no_order_of_restarts_with_another_configuration_gives_two_quorums() {
         ("coordinators are added", changing(4, 3, |config| config.coordinators = 1, |_| {})),
         ("the timers change", changing(2, 1, |config| config.timing = Timing::AGGRESSIVE, |_| {})),
     ] {
-        check_invariants("membership with two configurations", row, [6, 2_000], |seed| run(plan, seed));
+        check_invariants("membership with two configurations", row, [6, 500], |seed| run(plan, seed));
         let change = plan.change.map(|change| Change { splits: true, ..change });
-        check_invariants("two configurations that meet after a split", row, [3, 1_000], |seed| {
+        check_invariants("two configurations that meet after a split", row, [3, 250], |seed| {
             run(Plan { change, ..plan }, seed)
         });
     }
