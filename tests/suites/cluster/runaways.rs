@@ -96,9 +96,12 @@ fn orphan_survives_restart(prefix: &[&str], cgroups: bool) -> Option<bool> {
     let (mut node, [guard, runaway]) = single.boot(prefix, 1);
     let detail = single.cgroup_support();
     assert_eq!(detail.starts_with("a cgroup for each group"), cgroups, "{detail}");
-    // Wait for the resource's `start` command to finish. Otherwise the command's supervisor would react to
-    // the watchdog's death by killing the daemonized process, which this test needs to survive.
+    // Kill the supervisor that stays after the `start` command. It would react to the watchdog's death by
+    // killing the daemonized process, which this test needs to survive.
     single.event(EventKind::Online);
+    let status = std::fs::read_to_string(format!("/proc/{runaway}/status")).unwrap();
+    let warden = status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok()).unwrap();
+    kill_process(Pid::from_raw(warden).unwrap(), Signal::KILL).unwrap();
     // Suspend the daemon first, so that neither it nor the watchdog reacts to the other's death. A suspended
     // watchdog would not do, because it could get SIGCONT when its parent dies (exit(3)).
     node.signal(Signal::STOP);
