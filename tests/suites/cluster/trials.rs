@@ -53,7 +53,7 @@ fn commands_during_a_check_stay_in_force() {
     pair.cluster("b", &["stop", "second"]).expect_success();
     pair.cluster("b", &["stop", "data", "--wait", "0"]).expect_success();
     finish_start(&pair);
-    assert!(check.wait(TIMEOUT).is_some_and(|status| status.success()), "{check}");
+    assert_eq!(check.wait(TIMEOUT).and_then(|status| status.code()), Some(1), "{check}");
     assert_eq!(check.log().matches("is left alone").count(), 2, "{check}");
     for group in ["data", "second"] {
         pair.wait_for("the group is down", |pair| {
@@ -63,6 +63,16 @@ fn commands_during_a_check_stay_in_force() {
     let starts = pair.starts();
     assert_eq!(starts.iter().filter(|start| start.starts_with("a ")).count(), 2, "{starts:?}");
     assert!(!starts.contains(&"b second/program".to_owned()), "{starts:?}");
+}
+
+#[test]
+fn program_that_exits_soon_after_its_start_fails_the_check() {
+    let mut pair = Pair::new();
+    pair.folder.shell("sed -i 's/exec sleep 1000/sleep 0.2; exit 1/' b/run");
+    pair.start();
+    let check = pair.cluster("a", &["check", "--move"]);
+    assert!(check.code() == Some(1) && check.stdout.contains("FAILED to move to b"), "{check}");
+    assert_eq!(placement(&pair, "data"), Some(json!(["online", "a", null])));
 }
 
 #[test]

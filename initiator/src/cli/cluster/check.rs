@@ -20,12 +20,25 @@ use crate::node_daemon::status::{GroupStatus, Readiness, Status};
 const PATIENCE: Duration = Duration::from_secs(5);
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 
+/// How long a group must stay healthy on a node. A program counts as started even if it exits at once.
+const STAY: Duration = Duration::from_secs(1);
+
 /// One move of `--move`.
 #[derive(Serialize)]
 struct Move {
     group: String,
     node: String,
     error: Option<String>,
+}
+
+impl Move {
+    /// A move that gave way to another command. The check has then not proved the group.
+    fn superseded(group: &str, node: &str) -> Self {
+        let error =
+            format!("{group} is left alone, because another command has placed it; run the check again");
+        output::note(format_args!("note: {error}"));
+        Self { group: group.to_owned(), node: node.to_owned(), error: Some(error) }
+    }
 }
 
 /// With `moves`, waits that many seconds for each move.
@@ -45,7 +58,10 @@ pub(super) async fn run(path: &Path, json: bool, moves: Option<u64>) -> Result<(
     if let Some(wait) = moves {
         let mut signals = Signals::listen()?;
         for group in &status.groups {
-            if let Some(trial) = plan(&current(path).await?, group, wait)? {
+            let status = current(path).await?;
+            if group.revision.is_some_and(|revision| is_superseded(&status, &group.name, revision)) {
+                tried.push(Move::superseded(&group.name, group.node.as_deref().unwrap_or_default()));
+            } else if let Some(trial) = plan(&status, group, wait)? {
                 tried.extend(prove(path, group, trial, &mut signals, json).await?);
             }
         }
@@ -108,10 +124,6 @@ fn plan(status: &Status, before: &GroupStatus, wait: u64) -> Result<Option<Trial
              if neither is the case, run `cluster start {name}`"
         )));
     };
-    if group.is_placed_since(revision) {
-        note_superseded(name);
-        return Ok(None);
-    }
     match group.holders().collect::<Vec<_>>()[..] {
         [home] if group.state == "online" && !status.is_drained(home) => {
             let moved_to = group.moved_to.clone();
@@ -126,8 +138,8 @@ fn plan(status: &Status, before: &GroupStatus, wait: u64) -> Result<Option<Trial
     }
 }
 
-fn note_superseded(group: &str) {
-    output::note(format_args!("note: {group} is left alone, because another command has placed it"));
+fn is_superseded(status: &Status, group: &str, revision: u32) -> bool {
+    status.group(group).is_some_and(|group| group.is_placed_since(revision))
 }
 
 /// Runs a trial, and waits until the daemon has put the group back.
@@ -154,11 +166,10 @@ async fn prove(
         reply = daemon.answer() => reply?.ok_or_else(|| silent(path))?,
         () = signals.next() => return Err(interrupted()),
     };
-    if let Reply::Refused(reason) = reply {
-        if !current(path).await?.group(name).is_some_and(|group| group.is_placed_since(trial.revision)) {
-            return Err(Failure::local(format!("{reason}; run `cluster start {name}` to end the trial")));
-        }
-        note_superseded(name);
+    if let Reply::Refused(reason) = reply
+        && !is_superseded(&current(path).await?, name, trial.revision)
+    {
+        return Err(Failure::local(format!("{reason}; run `cluster start {name}` to end the trial")));
     }
     moves
 }
@@ -175,13 +186,31 @@ async fn move_around(
     let mut moves = Vec::new();
     for node in others.chain([home]) {
         let order = AdminCommand::Try { group: name.clone(), node: node.clone(), revision };
-        let error = submit(path, &order, wait).await.err().map(|failure| failure.message);
+        let mut error = submit(path, &order, wait).await.err().map(|failure| failure.message);
+        let stays = error.is_none() && node != home;
+        if stays {
+            sleep(STAY).await;
+        }
         let status = current(path).await?;
-        if status.group(name).is_some_and(|group| group.is_placed_since(revision)) {
+        if is_superseded(&status, name, revision) {
+            moves.push(Move::superseded(name, node));
             break;
         }
+        if stays {
+            let share =
+                status.group(name).and_then(|group| group.nodes.iter().find(|share| share.name == *node));
+            error = share.and_then(|share| {
+                share
+                    .trouble
+                    .clone()
+                    .or_else(|| (share.state != "online").then(|| "it did not stay online".to_owned()))
+            });
+        }
         match &error {
-            Some(_) if status.is_drained(node) => continue,
+            Some(_) if status.is_drained(node) => {
+                output::note(format_args!("note: {name} is not moved to {node}, which is drained"));
+                continue;
+            }
             _ if json => {}
             None => output::line(format_args!("{name}: came online on {node}")),
             Some(error) => output::line(format_args!("{name}: FAILED to move to {node}: {error}")),
