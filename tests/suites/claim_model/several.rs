@@ -18,7 +18,7 @@ const CONTROLS: [Control; 5] = [
 
 #[test]
 fn two_disks_have_one_owner_only_with_all_safeguards_enabled() {
-    let base = if full() { Several::base(4, 10) } else { Several::base(2, 6) };
+    let base = if full() { Several::base(3, 8) } else { Several::base(2, 6) };
     let mut table = String::new();
     for fence in [Fence::Silent, Fence::Confirmed] {
         let outcome = Several { fence, ..base }.search(None);

@@ -190,7 +190,7 @@ impl Rig {
 #[test]
 fn three_daemons_neither_deadlock_nor_fence_a_healthy_owner() {
     // The rounds mostly wait for timeouts, so several rigs run at once.
-    let (rigs, rounds) = if full() { (10, 50) } else { (2, 2) };
+    let (rigs, rounds) = if full() { (5, 100) } else { (2, 2) };
     let mut random = Random::new(seed("two_disks"));
     let caught_halfway: u32 = scope(|scope| {
         let run = |rig: usize| {

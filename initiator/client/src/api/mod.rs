@@ -5,6 +5,7 @@ mod claim;
 pub mod claim_set;
 mod disk;
 mod error;
+mod join;
 #[doc(hidden)]
 pub mod login;
 mod options;

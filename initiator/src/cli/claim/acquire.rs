@@ -104,7 +104,7 @@ async fn acquire_one(
             continue;
         }
         if until.is_none_or(|until| Instant::now() >= until) {
-            return Err(held(lun, holder).await);
+            return Err(held(lun, holder, arguments.release).await);
         }
         if !std::mem::replace(&mut waits, true) {
             let view = lun.look().await.ok();
@@ -122,7 +122,7 @@ pub(super) fn unanswered(why: &str) -> Failure {
 }
 
 /// Builds the error for a LUN that is in use. The message names the holder and suggests what to do.
-async fn held(lun: &Claimed, holder: Option<Key>) -> Failure {
+async fn held(lun: &Claimed, holder: Option<Key>, releases: bool) -> Failure {
     let view = lun.look().await.ok();
     let claim = |key| claim_of(view.as_ref(), key);
     let keys = view.iter().flat_map(|view| &view.keys).copied();
@@ -136,7 +136,12 @@ async fn held(lun: &Claimed, holder: Option<Key>) -> Failure {
                 }
                 _ => "the LUN is held by",
             };
-            format!("{state} {}. {}", named(key, claim(key)), advice(key, claim(key)))
+            let advice = if releases && claim(key).is_some() && !is_parked(claim(key)) {
+                "Stop that node and its standbys first; if they are certainly dead, --force fences it".into()
+            } else {
+                advice(key, claim(key))
+            };
+            format!("{state} {}. {advice}", named(key, claim(key)))
         }
         None if users.is_empty() => "another node claimed the LUN first; try again, or use --wait".into(),
         None => {
