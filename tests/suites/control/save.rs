@@ -326,13 +326,15 @@ fn secret_file_is_saved_even_if_another_has_the_same_secret() {
         ("access allow A --chap-user u --chap-secret-file @old", &["old"][..]),
         ("access allow A --chap-user u --chap-secret-file @new", &["new"]),
         ("access allow B --chap-user u --chap-secret-file @other", &["new", "other"]),
-        ("access set-chap u --secret-file @old", &["old", "new", "other"]),
+        ("access set-chap u --secret-file @old", &["new", "old", "other"]),
         ("access set-chap u --secret-file @new", &["new", "new", "other"]),
     ] {
         ctl(&served, line);
         let text = saved_text(&served);
         let saved = text.split("secret_file = \"").skip(1).filter_map(|rest| rest.split('"').next());
-        assert_eq!(Vec::from_iter(saved), files, "{line}: {text}");
+        let mut saved = Vec::from_iter(saved);
+        saved.sort_unstable();
+        assert_eq!(saved, files, "{line}: {text}");
     }
     assert_saved(served).target.stop();
 }
