@@ -97,11 +97,12 @@ fn copy_with_the_same_name_does_not_get_the_coordinator() {
 
 #[test]
 fn negative_control_copy_takes_a_coordinator_without_marks() {
-    let original = running_pair();
+    let mut original = running_pair();
+    // They would write their marks again.
+    ["a", "b"].iter().for_each(|node| original.node(node).kill());
     let disk = std::fs::File::options().write(true).open(original.folder.file("1.raw")).unwrap();
     disk.write_all_at(&[0; 8], COORDINATOR_OWNERS_AT as u64).unwrap();
-    let _copy = copy_of(&original);
-    wait_shown(&original, "it serves another cluster with the same name");
+    wait_shown(&copy_of(&original), READY);
 }
 
 #[test]

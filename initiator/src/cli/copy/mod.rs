@@ -263,8 +263,8 @@ fn check(ends: &Ends, part: Part) -> Result<(), Failure> {
     let block = u64::from(source.block_len.max(destination.block_len));
     if [part.from, part.to, part.len].iter().any(|bytes| !bytes.is_multiple_of(block)) {
         return Err(Failure::usage(format!(
-            "cannot copy {} bytes from offset {} to offset {}, because each must be a multiple of the block size, {block}\n\
-             pad the file to that size, or correct --offset, --length and --to-offset",
+            "cannot copy {} bytes from offset {} to offset {}: all must be multiples of {block}, the block size; pad \
+             the file, or correct --offset, --length and --to-offset",
             part.len, part.from, part.to
         )));
     }
