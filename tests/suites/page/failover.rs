@@ -69,8 +69,8 @@ fn page_and_ctl_tell_a_planned_move_from_a_crash() {
     assert_eq!(events.matches("a logged in").count(), 1, "{events}");
     assert_eq!(browser.each("#sessions [data-node]", "dataset.node"), json!(["a"]));
 
-    let holders = browser.each("[data-lane] span", "dataset.node");
-    assert!(holders.as_array().unwrap().ends_with(&["a", "b", "a"].map(Value::from)), "{holders}");
+    // The timeline may be drawn after the rows.
+    browser.wait("[...document.querySelectorAll('[data-lane] span')].map(it => it.dataset.node).join().endsWith('a,b,a')");
     let colours = browser.each("[data-lane] span", "style.background");
     let [.., first, second, third] = &colours.as_array().unwrap()[..] else { panic!("{colours}") };
     assert!(first != second && first == third, "{colours}");
