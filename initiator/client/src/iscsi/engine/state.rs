@@ -199,7 +199,8 @@ impl StateFolder {
 
     /// Locks an initiator port from which to claim a LUN. Its ISID is derived from a hash of `purpose`, so it
     /// is stable across restarts. Concurrent callers with the same `purpose` get different ports.
-    pub(crate) fn take_claim_port(&self, purpose: &[u8]) -> Result<Slot, StateError> {
+    #[doc(hidden)]
+    pub fn take_claim_port(&self, purpose: &[u8]) -> Result<Slot, StateError> {
         let [a, b, c, d] = crc32c::crc32c_append(crc32c::crc32c(&self.seed), purpose).to_be_bytes();
         let ports = (0..=u8::MAX).map(|index| (index.into(), Isid([0x80, a, b, c, d, index])));
         let port = self.lock_first(ports)?;

@@ -99,6 +99,7 @@ impl Task {
         self.leave_unit(plea.lun).await;
         let unit = self.units.get(plea.lun).ok_or_else(|| refused("there is no such LUN"))?;
         let claimed = unit.claimed.clone().filter(|_| unit.up).ok_or_else(|| refused(&unit.trouble))?;
+        self.give_notice(plea.lun, plea.node).await;
         let attempt =
             continue_claim(&claimed, over, "its node cannot reach the LUN and requests redirection");
         let epoch = match timeout(CLAIM_LIMIT, attempt).await {

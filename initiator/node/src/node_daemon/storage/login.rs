@@ -45,6 +45,17 @@ pub(crate) fn login_config(
     let url = &spec.url;
     let slot =
         context.state.take_slot(Some(slot)).map_err(|error| LoginError::Port(url.target.clone(), error))?;
+    let engine = port_config(context, &slot, spec)?;
+    Ok((slot, engine))
+}
+
+/// The settings for logging in to a LUN from the port `slot`.
+pub(super) fn port_config(
+    context: &StorageContext,
+    slot: &Slot,
+    spec: &LunSettings,
+) -> Result<Config, LoginError> {
+    let url = &spec.url;
     let mut identity = slot.identity().clone();
     if let Some(name) = context.initiator() {
         identity.name = name.clone();
@@ -55,7 +66,12 @@ pub(crate) fn login_config(
         engine.authentication = chap(ChapCredentials { name: user.clone(), secret }, None);
     }
     engine.timing = Timing { silence: Duration::from_secs(1), ping: Duration::from_secs(2), ..engine.timing };
-    Ok((slot, engine))
+    Ok(engine)
+}
+
+/// The InitiatorAlias of the sessions for `group`.
+pub(super) fn alias(context: &StorageContext, group: &str) -> String {
+    format!("{group} on {}", context.cluster.name_of(context.node))
 }
 
 pub(super) async fn open(

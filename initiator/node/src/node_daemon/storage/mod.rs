@@ -11,6 +11,7 @@
 //! | `served` | the device behind a socket |
 //! | `redirect` | access to an unreachable LUN through another node, if configured |
 //! | `help` | the same service for other nodes |
+//! | `notice` | telling the target of that service |
 //!
 //! LUNs are claimed in the order of the configuration. The node that wins the first one takes the others from
 //! any node of the cluster, so a group is never split between two nodes.
@@ -20,6 +21,7 @@ mod claims;
 mod handle;
 mod help;
 mod login;
+mod notice;
 mod redirect;
 mod serve;
 mod served;
@@ -91,6 +93,8 @@ struct Unit {
     /// Number of consecutive checks that found the direct path restored.
     looks: u32,
     loan: Option<help::ProxyClaim>,
+    /// Begins before a `loan`, and ends after it.
+    notice: Option<notice::Notice>,
     /// The lock manager of a shared LUN.
     locks: Option<Locks>,
     /// The time of the target's last known restart. It is updated from the unit attentions in
@@ -124,6 +128,7 @@ impl Unit {
             monitor_task: None,
             looks: 0,
             loan: None,
+            notice: None,
             locks: None,
             restarted: Instant::now(),
             device_events: None,
@@ -260,6 +265,7 @@ impl Task {
             }
             self.show_path();
             self.fail_io_if_dying();
+            self.end_notices().await;
         }
     }
 
@@ -287,7 +293,7 @@ impl Task {
         let (context, slot, spec, unit_events) =
             (self.context.clone(), unit.slot, unit.spec.clone(), self.unit_events.clone());
         let (identity, portals) = (unit.designator.clone(), unit.portals.clone());
-        let alias = format!("{} on {}", self.name, context.cluster.name_of(context.node));
+        let alias = login::alias(&context, &self.name);
         let listener = tasks::spawn(async move {
             if let Some(old) = old {
                 // Limit the wait, because the old session's outstanding requests no longer matter.
