@@ -17,7 +17,7 @@ pub const CONTROL_BODY_LEN_MAX: usize = 256 << 10;
 /// Concurrent unauthenticated control connections, counted separately for the Unix socket and for TCP.
 pub const CONTROL_STRANGERS_MAX: usize = 32;
 
-/// Concurrent authenticated control connections. A status page uses four, so dozens of pages fit.
+/// Concurrent authenticated control connections. A status page uses up to five, so dozens of pages fit.
 pub const CONTROL_USERS_MAX: usize = 256;
 
 /// Maximum number of LUNs with their own metric series (15 each). Further LUNs appear only in server totals.

@@ -30,7 +30,7 @@ use super::slot::ConnectionSlot;
 use crate::limits::CONTROL_BODY_LEN_MAX;
 use crate::manager::backup::session;
 use crate::manager::changes;
-use crate::manager::refusal::{ApiError, Body};
+use crate::manager::refusal::ApiError;
 use crate::manager::state::Manager;
 use crate::tasks;
 use crate::volume::backup::model::CaptureRequest;
@@ -332,7 +332,7 @@ async fn read_body(route: &Route, head: &Parts, body: Incoming) -> Result<Value,
 }
 
 fn refused(refusal: &ApiError, path: &str) -> Response<Full<Bytes>> {
-    let mut response = respond(refusal.status, &Body { error: refusal.reason.clone() });
+    let mut response = respond(refusal.status, &refusal.body());
     let header = match refusal.status {
         StatusCode::UNAUTHORIZED => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
         StatusCode::METHOD_NOT_ALLOWED => allow(path),

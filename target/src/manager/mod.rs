@@ -5,7 +5,8 @@
 //! changes the configuration does so through [`save`]; `temporary` finds the changes that were not saved.
 
 pub(crate) mod access;
-mod additions;
+mod actions;
+pub(crate) mod additions;
 pub(crate) mod backup;
 pub(crate) mod changes;
 mod claims;
@@ -33,6 +34,7 @@ mod monitor;
 mod numbers;
 mod open;
 mod portals;
+mod problems;
 pub(crate) mod refusal;
 mod reload;
 pub(crate) mod relocate;
@@ -49,4 +51,5 @@ mod temporary;
 pub(crate) mod trace;
 
 mod update;
+pub(crate) mod users;
 mod views;

@@ -24,9 +24,49 @@ pub(crate) struct ApiError {
 pub(crate) struct Body {
     /// Error message.
     pub error: String,
+    /// The message without its advice for the command line; absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// The field of the request that would override the refusal: `force`, `partial` or `leave_snapshots`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overridden_by: Option<String>,
+}
+
+/// How advice for the command line begins: an option, or a command.
+const ADVICE: [&str; 12] = [
+    " --force",
+    " --partial",
+    " --leave-snapshots",
+    " --format",
+    " --target",
+    " --temporary",
+    "`ctl ",
+    "`lunkeep-",
+    "`lun ",
+    "`snapshot ",
+    "`image ",
+    "`rbd ",
+];
+/// The options that override a refusal, with their fields in a request.
+const OVERRIDES: [(&str, &str); 3] =
+    [(" --force", "force"), (" --partial", "partial"), (" --leave-snapshots", "leave_snapshots")];
+
+/// `message` up to the clause that first names an option or a command. Messages give their cause first.
+pub(super) fn without_advice(message: &str) -> &str {
+    let Some(advice) = ADVICE.iter().filter_map(|start| message.find(start)).min() else { return message };
+    let before = &message[..=advice];
+    let clause = ["; ", ". ", ": ", ", or ", ", so "].iter().filter_map(|start| before.rfind(start)).max();
+    clause.map_or(message, |end| &message[..end])
 }
 
 impl ApiError {
+    pub(crate) fn body(&self) -> Body {
+        let error = self.reason.clone();
+        let cause = Some(without_advice(&error)).filter(|cause| *cause != error).map(Into::into);
+        let option = OVERRIDES.iter().find(|(option, _)| error.contains(option));
+        Body { error, cause, overridden_by: option.map(|(_, field)| (*field).into()) }
+    }
+
     /// 400: the request is invalid.
     pub(crate) fn malformed(reason: impl ToString) -> Self {
         Self { status: StatusCode::BAD_REQUEST, reason: reason.to_string() }
@@ -99,5 +139,29 @@ impl From<StoreError> for ApiError {
 impl From<TooManyPorts> for ApiError {
     fn from(error: TooManyPorts) -> Self {
         Self::conflict(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::device::ChangeRefusal;
+    use crate::volume::error::MoveError;
+
+    #[test]
+    fn cause_has_no_advice_for_the_command_line() {
+        for (error, cause, field) in [
+            (ChangeRefusal::Reserved.to_string(), Some("an initiator has it reserved"), Some("force")),
+            (
+                VolumeError::SnapshotsStay("a".into()).to_string(),
+                Some("it has the snapshot a, and the new file would have none. Delete its snapshots"),
+                Some("leave_snapshots"),
+            ),
+            (MoveError::OtherFileSystem("/é".into()).to_string(), Some("/é is on another file system"), None),
+            (MoveError::Exists("/a `b` --c".into()).to_string(), None, None),
+        ] {
+            let body = ApiError::conflict(&error).body();
+            assert_eq!((body.cause.as_deref(), body.overridden_by.as_deref()), (cause, field), "{error}");
+        }
     }
 }

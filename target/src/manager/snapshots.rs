@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use lunkeep_common::name::IscsiName;
 
-pub(super) use self::group::refuse_format;
 use self::group::{Group, hung, is_writable};
+pub(super) use self::group::{LUNS_MAX, obstacle, refuse_format};
 use self::model::{
     CreateSnapshot, DeleteSnapshot, LunReset, RevertSnapshot, SnapshotChanged, SnapshotsQuery,
     TargetSnapshots,
@@ -21,7 +21,7 @@ use self::model::{
 use super::changes::{self, Change, Job};
 use super::gateway::rbd;
 use super::inventory::Named;
-use super::model::{ForceLun, LunChanged, Snapshot, SnapshotLun};
+use super::model::{ForceLun, LunChanged, Problem, Snapshot, SnapshotLun};
 use super::refusal::ApiError;
 use super::state::Manager;
 use crate::store::snapshots::{FOR_CLONES, file_of, name_of};
@@ -63,30 +63,46 @@ impl Manager {
         self: Arc<Self>,
         request: SnapshotsQuery,
     ) -> Result<TargetSnapshots, ApiError> {
-        let targets = match request.target {
-            Some(target) => vec![self.inventory.target(Some(&target))?],
-            None => self.inventory.target_names(),
-        };
+        let only = request.target.map(|target| self.inventory.target(Some(&target))).transpose()?;
         let list = move || {
-            let mut snapshots = Vec::new();
-            for target in targets {
-                snapshots.extend(self.snapshots_of(&target)?);
+            // One check for all targets, so that their timeouts do not add up.
+            let hung = hung(&self.inventory, only.as_ref());
+            let (mut snapshots, mut unreadable) = (Vec::new(), Vec::new());
+            for target in only.map_or_else(|| self.inventory.target_names(), |only| vec![only]) {
+                let group = Group::survey(&self.maintenance, target.clone(), &hung);
+                if !request.partial {
+                    group.refuse_unreadable()?;
+                }
+                snapshots.extend(group.describe(&target, &self.changes));
+                unreadable.extend(group.unreadable.into_iter().map(|(lun, error)| Problem {
+                    lun: Some(lun.to_string()),
+                    severe: false,
+                    text: error.reason,
+                }));
             }
-            Ok(TargetSnapshots { snapshots })
+            Ok(TargetSnapshots { snapshots, unreadable })
         };
         tasks::spawn_blocking(list).await?
+    }
+
+    /// The LUNs of `target` that have the snapshot `name`, or may have it. Blocks.
+    pub(super) fn luns_with_snapshot(&self, target: IscsiName, name: &str) -> Vec<Named> {
+        let hung = hung(&self.inventory, Some(&target));
+        let group = Group::survey(&self.maintenance, target, &hung);
+        let unknown = group.luns.iter().filter(|named| group.unreadable.contains_key(&named.address()));
+        group.entries(name).map(|(member, _)| &member.named).chain(unknown).cloned().collect()
     }
 
     /// Blocks.
     pub(super) fn snapshots_of(&self, target: &IscsiName) -> Result<Vec<model::TargetSnapshot>, ApiError> {
         let group = Group::inspect(&self.maintenance, Some(target.clone()))?;
-        group.refuse_hung()?;
+        group.refuse_unreadable()?;
         Ok(group.describe(target, &self.changes))
     }
 
     pub(crate) async fn create_snapshot(&self, request: CreateSnapshot) -> Result<SnapshotChanged, ApiError> {
         let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
-        group.refuse_hung()?;
+        group.refuse_unreadable()?;
         group.excluded.drain(..).next().map_or(Ok(()), Err)?;
         self.inventory.refuse_unopened(group.target.as_ref())?;
         if group.members.is_empty() {

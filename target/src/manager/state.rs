@@ -25,6 +25,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use super::changes::{Change, Changes};
 use super::claims::Claims;
@@ -48,6 +49,7 @@ use crate::volume::lun::Prepared;
 #[derive(Debug)]
 pub(crate) struct Manager {
     pub(crate) server: ServerHandle,
+    pub(super) started: SystemTime,
     /// The bound address of each configured portal.
     pub(crate) portals: Vec<SocketAddr>,
     pub(crate) parents: Arc<ParentFolders>,
@@ -112,6 +114,7 @@ impl Manager {
             },
             claims: Arc::new(Claims::new(server.clone())),
             server,
+            started: SystemTime::now(),
             portals,
             leaving: Leaving::new(prepared.parents.clone()),
             parents: prepared.parents,

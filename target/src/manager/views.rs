@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::persistent::ReservationType;
 
+use super::actions::Actions;
 use super::connections::sessions_ended;
 use super::gateway::rbd::confirm_reservations;
+use super::inventory::Named;
 use super::model::{self, LunGateway, LunHealth, LunIoStatus, Memory};
 use super::refusal::ApiError;
 use super::state::Manager;
-use super::temporary;
+use super::{problems, temporary};
 use crate::device::reservation::{Holder, Record, Reservation};
 use crate::device::{DeviceType, Nexus};
 use crate::image::Disk as _;
@@ -22,8 +24,8 @@ use crate::server::{LunStatus, TargetStatus};
 use crate::settings::spec::LunAddress;
 use crate::store::audit::timestamp;
 use crate::tasks;
+use crate::telemetry::holders::{Period, Usage};
 use crate::telemetry::ports::Ports;
-use crate::telemetry::summary::Holding;
 
 /// Default number of history entries.
 const HISTORY_DEFAULT: usize = 100;
@@ -41,16 +43,20 @@ impl Manager {
         self.await_reports().await;
         let targets = self.server.targets();
         self.claims.refresh(&self.inventory, &targets).await;
-        let targets = targets.into_iter().map(|target| self.target_view(target));
+        let actions = Actions::new(&self.inventory, &self.parents);
+        let targets = Vec::from_iter(targets.into_iter().map(|target| self.target_view(target, &actions)));
+        let warnings = self.server.warnings();
         let memory = self.server.memory();
         Ok(model::Status {
             version: env!("CARGO_PKG_VERSION").into(),
             pid: std::process::id(),
+            started: timestamp(self.started),
             draining: self.server.is_draining(),
             portals: self.server.portals().iter().map(ToString::to_string).collect(),
-            targets: targets.collect(),
+            problems: problems::of(&targets, &warnings),
+            targets,
             memory: Some(Memory { budget: memory.budget, used: memory.used }),
-            warnings: self.server.warnings(),
+            warnings,
             temporary: temporary::describe_all(&self.inventory, &self.configuration),
         })
     }
@@ -73,9 +79,8 @@ impl Manager {
         }
     }
 
-    fn target_view(&self, target: TargetStatus) -> model::Target {
+    fn target_view(&self, target: TargetStatus, actions: &Actions<'_>) -> model::Target {
         let own = self.inventory.luns_of(&target.name);
-        let events = self.server.events();
         let luns = target.luns.iter().filter_map(|status| {
             let lun = own.get(&status.number)?;
             let is_unusable = lun.disk.with_nbd(|backend| backend.is_unusable()) == Some(true);
@@ -89,11 +94,12 @@ impl Manager {
             let reservations_pending = self.has_pending_change(&target.name, status.number);
             let gateway = LunGateway::of(lun).map(|gateway| LunGateway { reservations_pending, ..gateway });
             let lost_writers = self.server.lost_writers(&target.name, status.number);
+            let named = Named { target: target.name.clone(), number: status.number, lun: lun.clone() };
             let properties = lun.properties();
-            let (geometry, image) = (lun.disk.geometry(), lun.image());
+            let (geometry, image) = (lun.disk.geometry(), lun.image().clone());
             let lun = model::Lun {
                 number: status.number,
-                path: image.spec.path.clone(),
+                path: image.spec.path,
                 format: image.format.name().to_owned(),
                 size: geometry.size,
                 block_size: properties.device_type.logical_block().unwrap_or(geometry.logical_block),
@@ -112,7 +118,7 @@ impl Manager {
                 naa: lun.reported_naa(),
                 counted: counted(&status.totals),
             };
-            let holding = Holding::of(&status.record);
+            let Usage { summary, periods } = self.server.usage(&target.name, status.number)?;
             Some(model::ServedLun {
                 lun,
                 device_type: (properties.device_type != DeviceType::Disk)
@@ -122,8 +128,10 @@ impl Manager {
                 gateway,
                 reservations_lost: status.record.lost,
                 lost_writes: lost_writers.iter().map(ToString::to_string).collect(),
-                used_by: holding.user(&events.ports),
-                summary: holding.describe(&events.ports),
+                used_by: periods.last().and_then(|now| now.node.clone()),
+                summary,
+                timeline: periods.into_iter().map(period).collect(),
+                refusals: actions.of_lun(&named),
             })
         });
         let failed = self.inventory.failed_luns().into_iter().filter(|(at, _)| at.target == target.name);
@@ -135,6 +143,7 @@ impl Manager {
         let sources = self.inventory.targets().get(&target.name).map(|own| own.access.sources.to_strings());
         model::Target {
             failed_luns: failed.collect(),
+            snapshot_refusal: actions.of_snapshot(&target.name),
             name: target.name.to_string(),
             alias: target.alias.clone(),
             portal_groups: match &target.portal_groups {
@@ -176,6 +185,7 @@ impl Manager {
                 bytes_read: totals.bytes_out,
                 bytes_written: totals.bytes_in,
                 node: name.as_ref().map(|name| name.node.clone()),
+                relays_for: name.as_ref().and_then(|name| name.relays_for.clone()),
                 group: name.and_then(|name| name.group),
                 fenced: target.is_some_and(|target| ports.is_fenced(&session.initiator, target)),
             }
@@ -282,6 +292,10 @@ impl Manager {
         };
         Ok(model::Drained { draining: self.server.is_draining(), sessions })
     }
+}
+
+fn period(Period { since, node, relay, is_gone }: Period) -> model::Period {
+    model::Period { since: timestamp(since), node, relay, gone: is_gone }
 }
 
 fn reserved_lun(

@@ -129,7 +129,12 @@ fn sessions_that_only_check_a_lun_are_routine() {
     let _back = login(&served, "host", 2, Some("a"));
     assert_eq!(
         story(&served),
-        ["a logged in", "a took data", "a lost its connection to data", "a logged in again"]
+        [
+            "a logged in",
+            "a took data",
+            "a is gone: it lost its connection, and still holds data",
+            "a logged in again"
+        ]
     );
 }
 

@@ -95,10 +95,12 @@ async fn close_if_over(session: &SessionHandle, shared: &Arc<Shared>) -> bool {
 }
 
 pub(super) fn report_login(shared: &Shared, session: &SessionHandle, alias: Option<&str>) {
+    let known = (&shared.events.ports, &shared.events.timelines);
     let (text, summary) = match &session.target {
-        Some(port) => {
-            ("session began", summary::login(&shared.events.ports, &session.initiator, port, alias))
-        }
+        Some(port) => (
+            "session began",
+            summary::login(known, &session.initiator, port, alias, session.counters.clone()),
+        ),
         None => ("discovery session began", summary::discovery("discovery session began")),
     };
     report(shared, session, text, summary);
@@ -112,8 +114,9 @@ fn report_end(shared: &Shared, session: &SessionHandle) {
     } else {
         Ending::Loss
     };
+    let known = (&shared.events.ports, &shared.events.timelines);
     let summary = match &session.target {
-        Some(port) => summary::logout(&shared.events.ports, &session.initiator, port, ending),
+        Some(port) => summary::logout(known, &session.initiator, port, ending),
         None => summary::discovery("discovery session ended"),
     };
     report(shared, session, "session ended", summary);

@@ -1,6 +1,6 @@
 //! Writes the audit trail from a queue, so that a hung file does not hold up reservation commands.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -12,6 +12,7 @@ use crate::backend::pool::Pool;
 use crate::device::{FenceFailure, ReservationEvent};
 use crate::image::Storage;
 use crate::store::AuditTrail;
+use crate::telemetry::ports::Name;
 
 /// Maximum number of queued entries per logical unit.
 const BACKLOG_MAX: usize = 256;
@@ -46,6 +47,7 @@ struct Backlog {
 #[derive(Debug)]
 struct Entry {
     time: SystemTime,
+    sender: Option<Name>,
     event: ReservationEvent,
     outcome: Result<(), FenceFailure>,
     _writing: watch::Sender<()>,
@@ -56,12 +58,31 @@ impl Audit {
         Arc::new(Self { trail, lun, pool: Pool::for_status(storage), backlog: Mutex::default() })
     }
 
+    /// The names in the trail, by initiator port. Blocks.
+    pub(crate) fn names(&self) -> BTreeMap<String, Name> {
+        self.trail.names().unwrap_or_else(|error| {
+            tracing::warn!(lun = %self.lun, %error, "cannot read the names of nodes from the audit trail");
+            BTreeMap::new()
+        })
+    }
+
     /// Queues an entry.
-    pub(crate) fn append(self: &Arc<Self>, event: ReservationEvent, outcome: Result<(), FenceFailure>) {
+    pub(crate) fn append(
+        self: &Arc<Self>,
+        sender: Option<Name>,
+        event: ReservationEvent,
+        outcome: Result<(), FenceFailure>,
+    ) {
         let (writing, written) = watch::channel(());
         let mut backlog = self.backlog.lock();
         if backlog.entries.len() < BACKLOG_MAX {
-            backlog.entries.push_back(Entry { time: SystemTime::now(), event, outcome, _writing: writing });
+            backlog.entries.push_back(Entry {
+                time: SystemTime::now(),
+                sender,
+                event,
+                outcome,
+                _writing: writing,
+            });
         } else {
             backlog.dropped += 1;
         }
@@ -91,7 +112,7 @@ impl Audit {
                 tracing::error!(%lun, count, "reservation changes are missing from the audit trail, which was blocked");
             }
             let Some(entry) = next else { return };
-            if let Err(error) = self.trail.append(entry.time, &entry.event, entry.outcome) {
+            if let Err(error) = self.trail.append_as(entry.sender, entry.time, &entry.event, entry.outcome) {
                 tracing::error!(%lun, %error, "a reservation change is missing from the audit trail");
             }
         }

@@ -67,6 +67,7 @@ impl RecordKeeper {
                 // version is pending, status queries normally show the previous record. No previous record is
                 // known here, so show the loaded record.
                 self.reports.show_until(ticket, Arc::new(record.clone()));
+                self.reports.loaded(&record);
                 Ok(record)
             }
             Err(LunStateError::Damaged { error, ticket }) => {
@@ -80,6 +81,11 @@ impl RecordKeeper {
 
     pub(super) fn ticket(&self) -> Version {
         self.stored.lock().0
+    }
+
+    /// Whether a change may have been reported that the unit has yet to apply.
+    pub(crate) fn is_writing(&self) -> bool {
+        self.writes.receiver_count() > 0
     }
 
     /// Waits until no write is in progress, including one whose command has already failed.

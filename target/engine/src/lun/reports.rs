@@ -12,12 +12,13 @@ use parking_lot::{Mutex, MutexGuard};
 use super::audit::Audit;
 use super::config::ReservationConfig;
 use crate::device::reservation::{Holder, Record};
-use crate::device::{FenceFailure, ReservationEvent};
+use crate::device::{FenceFailure, Nexus, ReservationEvent};
 use crate::image::Storage;
 use crate::store::{LunStateStore, Version};
 use crate::tasks;
 use crate::telemetry::events::{Event, EventKind, Events};
-use crate::telemetry::summary::{Change, Holding};
+use crate::telemetry::holders::{Holding, Timeline, Usage};
+use crate::telemetry::summary::Change;
 
 /// Per-unit limit on reservation changes whose reports are delayed until all gateways enforce them.
 const PENDING_MAX: usize = 256;
@@ -29,6 +30,7 @@ pub struct Reports {
     lun: String,
     store: Arc<dyn LunStateStore>,
     events: Arc<Events>,
+    timeline: Arc<Timeline>,
     audit: Option<Arc<Audit>>,
     pending: Mutex<Pending>,
 }
@@ -52,7 +54,33 @@ impl Reports {
         storage: Storage,
     ) -> Arc<Self> {
         let audit = config.audit.clone().map(|trail| Audit::new(trail, lun.clone(), storage));
-        Arc::new(Self { lun, store: config.store.clone(), events, audit, pending: Mutex::default() })
+        let timeline = events.timelines.add(&lun, config.store.is_shared());
+        Arc::new(Self {
+            lun,
+            store: config.store.clone(),
+            events,
+            timeline,
+            audit,
+            pending: Mutex::default(),
+        })
+    }
+
+    /// Takes note of the stored reservations. The audit trail has the names of their ports. Blocks.
+    pub(super) fn loaded(&self, record: &Record) {
+        let audit = self.audit.as_ref().filter(|_| !record.registrations.is_empty());
+        let names = audit.map(|audit| audit.names()).unwrap_or_default();
+        let name_of = |nexus: &Nexus| names.get(&nexus.initiator.to_string()).cloned();
+        self.timeline.load(&self.events.ports, record, name_of);
+    }
+
+    /// Who uses the unit. `settled` reads its reservations unless a change is under way, so that those which
+    /// no command has reported count too, as after a simulated power loss.
+    pub(crate) fn usage(&self, settled: impl FnOnce() -> Option<Arc<Record>>) -> Usage {
+        let (ports, version) = (&self.events.ports, self.timeline.version());
+        if let Some(record) = settled() {
+            self.timeline.follow(ports, self.earlier_record().unwrap_or(record), Some(version));
+        }
+        self.timeline.usage(ports)
     }
 
     fn enforced(&self) -> u64 {
@@ -129,23 +157,25 @@ impl Reports {
     /// Reports a change. `outcome` has who used the LUN before it, or why it failed.
     fn emit(&self, event: ReservationEvent, outcome: Result<Holding, FenceFailure>) {
         let ports = &self.events.ports;
-        let change = Change { ports, lun: &self.lun, event: &event };
+        let change = Change { ports, timeline: &self.timeline, event: &event };
         let (summary, used_by) = match &outcome {
-            Ok(before) => (change.succeeded(before), Holding::of(&event.record).user(ports)),
+            Ok(before) => {
+                (change.succeeded(before), self.timeline.usage(ports).periods.pop().and_then(|now| now.node))
+            }
             Err(_) => (change.failed(), None),
         };
         let outcome = outcome.map(drop);
         log_change(&self.lun, &event, outcome);
         self.events.add(Event { summary, used_by, ..to_entry(&self.lun, &event, outcome) });
         if let Some(audit) = &self.audit {
-            audit.append(event, outcome);
+            audit.append(ports.alias_of(&event.nexus), event, outcome);
         }
     }
 }
 
 impl Drop for Reports {
     fn drop(&mut self) {
-        self.events.ports.lift_fences(&self.lun);
+        self.timeline.end(&self.events.ports);
     }
 }
 

@@ -28,7 +28,7 @@ use crate::device::{
     TaskId,
 };
 use crate::tasks;
-use crate::telemetry::summary::Holding;
+use crate::telemetry::holders::Holding;
 
 /// Starts draining the I/O of the nexuses that a command such as PREEMPT fences. `waits` lists that I/O, and
 /// was collected under the same state machine lock in which the command started the fence.

@@ -8,6 +8,7 @@
 //! audit log is best effort: if it cannot be written, the failure is logged and the reservation change still
 //! takes effect.
 
+use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::{self, BufRead, Read, Write};
 use std::path::{Path, PathBuf};
@@ -21,6 +22,10 @@ use super::files::followed::FollowedFiles;
 use crate::device::reservation::Holder;
 use crate::device::{FenceFailure, Nexus, ReservationEvent};
 use crate::limits::AUDIT_FILE_LEN_MAX;
+use crate::telemetry::ports::Name;
+
+/// How many of the latest entries are searched for names. This bounds the time that a start spends on a LUN.
+const NAMED_ENTRIES_MAX: usize = 256;
 
 /// The audit trail of one LUN.
 #[derive(Debug)]
@@ -40,6 +45,10 @@ struct Line<'a> {
     outcome: &'a str,
     initiator: String,
     isid: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<String>,
     target: String,
     relative_target_port: u16,
     key: String,
@@ -80,7 +89,19 @@ impl AuditTrail {
         event: &ReservationEvent,
         outcome: Result<(), FenceFailure>,
     ) -> io::Result<()> {
-        let mut line = serde_json::to_vec(&Line::new(now, event, outcome))?;
+        self.append_as(None, now, event, outcome)
+    }
+
+    /// Like [`Self::append`], with the name of the sender.
+    pub(crate) fn append_as(
+        &self,
+        sender: Option<Name>,
+        now: SystemTime,
+        event: &ReservationEvent,
+        outcome: Result<(), FenceFailure>,
+    ) -> io::Result<()> {
+        let (node, group) = sender.map_or((None, None), |name| (Some(name.node), name.group));
+        let mut line = serde_json::to_vec(&Line { node, group, ..Line::new(now, event, outcome) })?;
         line.push(b'\n');
         let _one_at_a_time = self.writing.lock();
         let path = self.files.locate(&self.path);
@@ -98,6 +119,16 @@ impl AuditTrail {
 }
 
 impl AuditTrail {
+    /// The latest name of each initiator port that has changed the reservations recently.
+    pub(crate) fn names(&self) -> io::Result<BTreeMap<String, Name>> {
+        let named = |line: serde_json::Value| {
+            let text = |field: &str| line.get(field)?.as_str().map(str::to_owned);
+            let port = format!("{},i,{}", text("initiator")?, text("isid")?);
+            Some((port, Name { node: text("node")?, group: text("group"), relays_for: None }))
+        };
+        Ok(self.last(NAMED_ENTRIES_MAX)?.into_iter().filter_map(named).collect())
+    }
+
     /// Returns up to `limit` of the latest entries, oldest first. Lines that are not valid JSON are skipped.
     ///
     /// # Errors
@@ -142,6 +173,8 @@ impl<'a> Line<'a> {
             },
             initiator: initiator.name.to_string(),
             isid: initiator.isid.to_string(),
+            node: None,
+            group: None,
             target: target.to_string(),
             relative_target_port: *relative_target_port,
             key: event.key.to_string(),

@@ -211,6 +211,13 @@ impl SessionCounters {
         special.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// The number of commands that have succeeded.
+    pub(super) fn succeeded(&self) -> u64 {
+        let CommandTotals { commands, check_conditions, reservation_conflicts, busy, aborted, .. } =
+            self.totals();
+        commands.saturating_sub(check_conditions + reservation_conflicts + busy + aborted)
+    }
+
     /// Counts data-out bytes.
     pub(crate) fn received(&self, bytes: usize) {
         self.bytes_in.fetch_add(bytes as u64, Ordering::Relaxed);

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::holders::Timelines;
 use super::ports::Ports;
 use super::summary::{self, Summary};
 use crate::limits::EVENTS_KEPT_MAX;
@@ -85,11 +86,17 @@ pub struct Events {
     last: watch::Sender<u64>,
     #[doc(hidden)]
     pub ports: Ports,
+    pub(crate) timelines: Timelines,
 }
 
 impl Default for Events {
     fn default() -> Self {
-        Self { ring: Mutex::default(), last: watch::Sender::new(0), ports: Ports::default() }
+        Self {
+            ring: Mutex::default(),
+            last: watch::Sender::new(0),
+            ports: Ports::default(),
+            timelines: Timelines::default(),
+        }
     }
 }
 

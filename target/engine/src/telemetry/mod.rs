@@ -2,6 +2,7 @@
 
 pub mod counters;
 pub mod events;
+pub mod holders;
 pub mod log_limit;
 pub mod ports;
 pub mod summary;

@@ -1,16 +1,17 @@
-//! The sentences with which the status page and `ctl` describe events and holders.
+//! The sentences with which the status page and `ctl` describe events.
 //!
 //! A sentence states only what the target has seen, or what a claim's reservation key says.
 
-use lunkeep_common::claim_format::{ClaimKey, KeyKind};
+use std::sync::Arc;
+
+use lunkeep_common::claim_format::ClaimKey;
 use lunkeep_common::name::{InitiatorPort, TargetPort};
 use lunkeep_common::scsi::persistent::{Key, OutAction};
 
+use super::counters::SessionCounters;
+use super::holders::{ALL_REGISTRANTS, Holding, Timeline, Timelines, is_parked};
 use super::ports::{Arrival, Ending, Name, Ports, Standing};
-use crate::device::reservation::{Holder, Record};
 use crate::device::{Nexus, ReservationEvent};
-
-const ALL_REGISTRANTS: &str = "all registrants";
 
 /// An event as one sentence, without a full stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,64 +31,6 @@ impl Summary {
     }
 }
 
-/// Who uses a LUN, according to its reservation.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Holding {
-    Nobody,
-    Shared,
-    Held(Nexus, Key),
-    /// A claim's last owner has finished, and any node may take the LUN.
-    Parked(Nexus),
-}
-
-impl Holding {
-    pub fn of(record: &Record) -> Self {
-        let Some(reservation) = &record.reservation else { return Self::Nobody };
-        match &reservation.holder {
-            Holder::One(nexus) => match record.key_of(nexus).unwrap_or(Key(0)) {
-                key if is_parked(key) => Self::Parked(nexus.clone()),
-                key => Self::Held(nexus.clone(), key),
-            },
-            Holder::AllRegistrants => match record.registrations.keys().next() {
-                Some(first) if record.registrations.values().all(|own| is_parked(own.key)) => {
-                    Self::Parked(first.clone())
-                }
-                _ => Self::Shared,
-            },
-        }
-    }
-
-    /// The name of the node that uses the LUN.
-    pub fn user(&self, ports: &Ports) -> Option<String> {
-        match self {
-            Self::Nobody | Self::Parked(_) => None,
-            Self::Shared => Some(ALL_REGISTRANTS.into()),
-            Self::Held(nexus, _) => Some(name(ports, nexus).node),
-        }
-    }
-
-    /// A phrase such as `held by b for group data`.
-    pub fn describe(&self, ports: &Ports) -> Option<String> {
-        Some(match self {
-            Self::Nobody => return None,
-            Self::Shared => format!("held by {ALL_REGISTRANTS}"),
-            Self::Parked(nexus) => format!("released by {}", name(ports, nexus).node),
-            Self::Held(nexus, _) => match name(ports, nexus) {
-                Name { node, group: Some(group) } => format!("held by {node} for group {group}"),
-                Name { node, group: None } => format!("held by {node}"),
-            },
-        })
-    }
-}
-
-fn is_parked(key: Key) -> bool {
-    ClaimKey::of(key).is_some_and(|key| key.kind == KeyKind::Parked)
-}
-
-fn name(ports: &Ports, nexus: &Nexus) -> Name {
-    ports.name(&nexus.initiator, &nexus.target)
-}
-
 /// Describes an event whose `text` needs only its LUN's number, which `subject` has as `TARGET/NUMBER`.
 pub(super) fn plain(subject: &str, text: &str) -> Summary {
     Summary::notable(match (subject.rsplit_once('/'), text.strip_prefix("LUN ")) {
@@ -99,12 +42,14 @@ pub(super) fn plain(subject: &str, text: &str) -> Summary {
 
 /// Records and describes a login. Nodes log in for many purposes, so most logins are routine.
 pub(crate) fn login(
-    ports: &Ports,
+    (ports, timelines): (&Ports, &Timelines),
     initiator: &InitiatorPort,
     target: &TargetPort,
     alias: Option<&str>,
+    counters: Arc<SessionCounters>,
 ) -> Summary {
-    let arrival = ports.log_in(initiator, target, alias);
+    let arrival = ports.log_in(initiator, target, alias, counters);
+    timelines.sessions_changed(ports, &initiator.name);
     let node = ports.name(initiator, target).node;
     match arrival {
         Arrival::New => Summary::notable(format!("{node} logged in")),
@@ -115,13 +60,26 @@ pub(crate) fn login(
 
 /// Records and describes the end of a session.
 pub(crate) fn logout(
-    ports: &Ports,
+    (ports, timelines): (&Ports, &Timelines),
     initiator: &InitiatorPort,
     target: &TargetPort,
     ending: Ending,
 ) -> Summary {
     let is_missed = ports.log_out(initiator, target, ending);
-    let Name { node, group } = ports.name(initiator, target);
+    let held = timelines.sessions_changed(ports, &initiator.name);
+    let Name { node, group, .. } = ports.name(initiator, target);
+    if let [first, more @ ..] = &held[..] {
+        let disks = group.unwrap_or_else(|| match more.len() {
+            0 => first.clone(),
+            more => format!("{} LUNs", more + 1),
+        });
+        let cause = match ending {
+            Ending::Logout => "it logged out",
+            Ending::Eviction => "the target logged it out",
+            Ending::Loss => "it lost its connection",
+        };
+        return Summary::notable(format!("{node} is gone: {cause}, and still holds {disks}"));
+    }
     let text = match (ending, group) {
         (Ending::Logout, _) => format!("{node} logged out"),
         (Ending::Eviction, _) => format!("the target logged {node} out"),
@@ -136,29 +94,29 @@ pub(crate) fn discovery(text: &str) -> Summary {
     Summary::routine(text.into())
 }
 
-/// A reservation change on the LUN `lun`, which is `TARGET LUN NUMBER`.
+/// A reservation change on the unit of `timeline`.
 pub(crate) struct Change<'a> {
     pub(crate) ports: &'a Ports,
-    pub(crate) lun: &'a str,
+    pub(crate) timeline: &'a Timeline,
     pub(crate) event: &'a ReservationEvent,
 }
 
 impl Change<'_> {
     /// The sender's node, and what it calls the LUN.
     fn names(&self) -> (String, String) {
-        let Name { node, group } = name(self.ports, &self.event.nexus);
-        let rest = self.lun.split_once(" LUN ").map_or("", |(_, rest)| rest);
-        let number: String = rest.chars().take_while(char::is_ascii_digit).collect();
-        (node, group.unwrap_or_else(|| format!("LUN {number}")))
+        let Name { node, group, .. } = self.ports.name_of(&self.event.nexus);
+        (node, group.unwrap_or_else(|| self.timeline.label.clone()))
     }
 
     fn is_sender(&self, nexus: &Nexus) -> bool {
-        name(self.ports, nexus).node == name(self.ports, &self.event.nexus).node
+        self.ports.name_of(nexus).node == self.ports.name_of(&self.event.nexus).node
     }
 
     /// Whether the change takes access away from the removed registration.
     fn fences(&self, (nexus, key): &(Nexus, Key)) -> bool {
-        self.event.record.reservation.is_some() && !is_parked(*key) && !self.is_sender(nexus)
+        let relays = |from, to| self.ports.relays_for(from) == Some(self.ports.name_of(to).node);
+        let is_relay = relays(&self.event.nexus, nexus) || relays(nexus, &self.event.nexus);
+        self.event.record.reservation.is_some() && !is_parked(*key) && !self.is_sender(nexus) && !is_relay
     }
 
     pub(crate) fn failed(&self) -> Summary {
@@ -168,28 +126,50 @@ impl Change<'_> {
 
     /// Records and describes a change that took effect.
     pub(crate) fn succeeded(&self, before: &Holding) -> Summary {
-        let Self { ports, lun, event } = *self;
+        let Self { ports, timeline, event } = *self;
+        let unit = timeline.unit;
         for removed in &event.removed {
             ports.set_standing(
                 &removed.0,
-                lun,
+                unit,
                 if self.fences(removed) { Standing::Fenced } else { Standing::Idle },
             );
         }
         let is_active = event.record.key_of(&event.nexus).is_some_and(|key| !is_parked(key));
-        ports.set_standing(&event.nexus, lun, if is_active { Standing::Registered } else { Standing::Idle });
+        ports.set_standing(&event.nexus, unit, if is_active { Standing::Registered } else { Standing::Idle });
         let after = Holding::of(&event.record);
         if after == Holding::Nobody && *before != Holding::Nobody {
-            ports.lift_fences(lun);
+            ports.lift_fences(unit);
         }
-        self.of_holder(before, &after).map_or_else(|| self.of_registrations(&after), Summary::notable)
+        let text = self.of_relay(before, &after).or_else(|| self.of_holder(before, &after));
+        timeline.follow(ports, event.record.clone(), None);
+        text.map_or_else(|| self.of_registrations(&after), Summary::notable)
+    }
+
+    /// Describes the start or end of a relay, in which one node holds the LUN and another uses it.
+    fn of_relay(&self, before: &Holding, after: &Holding) -> Option<String> {
+        use Holding::{Held, Nobody, Parked};
+        let (node, disk) = self.names();
+        let relayed = self.timeline.last_relayed();
+        Some(match (before, after) {
+            (Held(old, _), Held(new, _)) if old == new => return None,
+            (Held(..) | Parked(_), Held(new, _)) => match (self.ports.relays_for(new), relayed) {
+                (Some(owner), _) => format!("{node} relays for {owner}, which cannot reach {disk}"),
+                (None, Some(owner)) if owner == node => format!("{node} reaches {disk} directly again"),
+                (None, owner) => format!("{node} took over {disk} from {}", owner?),
+            },
+            (Held(old, _), Parked(_) | Nobody) if self.is_sender(old) => {
+                format!("{node} stopped relaying {disk} for {}", relayed?)
+            }
+            _ => return None,
+        })
     }
 
     /// Describes a change of who uses the LUN.
     fn of_holder(&self, before: &Holding, after: &Holding) -> Option<String> {
         use Holding::{Held, Nobody, Parked, Shared};
         let (node, disk) = self.names();
-        let other = |nexus| name(self.ports, nexus).node;
+        let other = |nexus| self.ports.name_of(nexus).node;
         Some(match (before, after) {
             (_, Nobody) if self.event.action == OutAction::Clear.name() => {
                 format!("{node} cleared the reservation and all registrations of {disk}")
@@ -220,7 +200,8 @@ impl Change<'_> {
     fn reason(&self, holder: &Nexus, key: Key) -> &'static str {
         // A host that hangs or loses power stays logged in. A cluster node preempts a claim only after its
         // owner has dropped out, whereas other initiators may preempt a healthy one.
-        let is_failover = ClaimKey::of(key).is_some() && name(self.ports, &self.event.nexus).group.is_some();
+        let is_failover =
+            ClaimKey::of(key).is_some() && self.ports.name_of(&self.event.nexus).group.is_some();
         match self.ports.ending(holder) {
             Some(Ending::Loss) => ", which had stopped responding",
             Some(Ending::Logout) => ", which had logged out",
@@ -233,7 +214,7 @@ impl Change<'_> {
     fn of_registrations(&self, after: &Holding) -> Summary {
         let (node, disk) = self.names();
         let fenced = self.event.removed.iter().filter(|removed| self.fences(removed));
-        let mut fenced: Vec<_> = fenced.map(|(nexus, _)| name(self.ports, nexus).node).collect();
+        let mut fenced: Vec<_> = fenced.map(|(nexus, _)| self.ports.name_of(nexus).node).collect();
         fenced.sort();
         fenced.dedup();
         if !fenced.is_empty() {

@@ -190,8 +190,8 @@ async fn content(response: Response<Incoming>) -> Result<Bytes, Failure> {
         return Ok(body);
     }
     Err(match serde_json::from_slice::<Body>(&body) {
-        Ok(Body { error }) if status == StatusCode::INTERNAL_SERVER_ERROR => Failure::Failed(error),
-        Ok(Body { error }) => Failure::Refused(error),
+        Ok(Body { error, .. }) if status == StatusCode::INTERNAL_SERVER_ERROR => Failure::Failed(error),
+        Ok(Body { error, .. }) => Failure::Refused(error),
         Err(_) => Failure::MalformedResponse(format!("status {status}")),
     })
 }

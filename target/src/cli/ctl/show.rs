@@ -27,9 +27,10 @@ pub(super) fn sessions(sessions: &model::Sessions) -> String {
             (None, Some(node)) => format!("{node}  "),
             (_, None) => String::new(),
         };
+        let relay = session.relays_for.as_ref().map(|owner| format!("relays for {owner}  ")).unwrap_or_default();
         let fenced = if session.fenced { "fenced  " } else { "" };
         format!(
-            "{}  {name}{fenced}{} isid {} from {} since {}  {}  connections {}, commands {} (failed {}, in flight {}), read {}, written {}, LUNs {}",
+            "{}  {name}{relay}{fenced}{} isid {} from {} since {}  {}  connections {}, commands {} (failed {}, in flight {}), read {}, written {}, LUNs {}",
             session.session,
             session.initiator,
             session.isid,
@@ -65,7 +66,7 @@ pub(super) fn lun_removed(removed: &model::LunRemoved) -> String {
     let image = if removed.closed {
         "its image is closed"
     } else {
-        "its image stays open because another target exports it"
+        "its image stays open because another LUN exports it"
     };
     format!("{}: removed; {image}", removed.lun)
 }

@@ -63,14 +63,22 @@ pub(super) fn run(
     context: &CtlContext,
     SnapshotArgs { target, command }: &SnapshotArgs,
 ) -> Result<(), Failure> {
-    let (list, target) = (of_target("/v1/snapshots", target.as_deref()), target.clone());
+    let separator = if target.is_some() { '&' } else { '?' };
+    let list = format!("{}{separator}partial=true", of_target("/v1/snapshots", target.as_deref()));
+    let target = target.clone();
     match command {
         Command::List => {
             let is_gateway = |answer: Value| answer["gateways"].as_array().is_some_and(|all| !all.is_empty());
             if !context.json && context.fetch("/v1/gateways").is_ok_and(is_gateway) {
                 output::note("`rbd snap ls` lists the snapshots of RBD LUNs");
             }
-            context.get(&list, show)
+            if context.watch.is_some() {
+                return context.get(&list, |all| [vec![show(all)], unreadable(all)].concat().join("\n"));
+            }
+            let answer: Value = context.fetch(&list)?;
+            let missing = unreadable(&serde_json::from_value(answer.clone())?);
+            context.print(answer, show)?;
+            if missing.is_empty() { Ok(()) } else { Err(Failure::Refused(missing.join("\n"))) }
         }
         Command::Create { name } => {
             context.post("/v1/snapshots", &CreateSnapshot { target, name: name.clone() }, |done| {
@@ -156,8 +164,12 @@ fn in_tree_order(snapshots: &[TargetSnapshot]) -> Vec<(usize, &TargetSnapshot)> 
     all.into_iter().map(|(path, own)| (path.len() - 1, own)).collect()
 }
 
-fn show(TargetSnapshots { snapshots }: &TargetSnapshots) -> String {
-    if snapshots.is_empty() {
+fn unreadable(all: &TargetSnapshots) -> Vec<String> {
+    all.unreadable.iter().map(|problem| problem.text.clone()).collect()
+}
+
+fn show(TargetSnapshots { snapshots, unreadable }: &TargetSnapshots) -> String {
+    if snapshots.is_empty() && unreadable.is_empty() {
         return "No snapshots.".into();
     }
     let row = |(depth, snapshot): (usize, &TargetSnapshot)| {

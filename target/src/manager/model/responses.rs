@@ -168,7 +168,9 @@ pub(crate) struct Session {
     pub(crate) node: Option<String>,
     /// The cluster group, if InitiatorAlias has the form `GROUP on NODE`.
     pub(crate) group: Option<String>,
-    /// Whether another node has preempted it on a LUN, and it has not registered there since.
+    /// The node whose I/O this one forwards, if InitiatorAlias ends in `relaying for NODE`.
+    pub(crate) relays_for: Option<String>,
+    /// Whether another node has preempted it on a LUN, and it has neither registered again nor become a standby.
     #[serde(default)]
     pub(crate) fenced: bool,
 }

@@ -35,6 +35,9 @@ pub(crate) struct Status {
     pub(crate) version: String,
     /// Process id.
     pub(crate) pid: u32,
+    /// When the server started, in UTC. The numbers of events start over with it.
+    #[serde(default)]
+    pub(crate) started: String,
     /// Whether logins are refused.
     pub(crate) draining: bool,
     /// Listen addresses.
@@ -50,6 +53,21 @@ pub(crate) struct Status {
     /// hour.
     #[serde(default)]
     pub(crate) warnings: Vec<String>,
+    /// Everything that needs attention, the severe first.
+    #[serde(default)]
+    pub(crate) problems: Vec<Problem>,
+}
+
+/// Something that needs attention.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Problem {
+    /// `TARGET/NUMBER`; null if it concerns the server.
+    pub(crate) lun: Option<String>,
+    /// Whether I/O fails or hangs.
+    pub(crate) severe: bool,
+    /// The problem in words, which may change.
+    pub(crate) text: String,
 }
 
 /// A target.
@@ -73,6 +91,8 @@ pub(crate) struct Target {
     /// Its optional LUNs that could not be opened.
     #[serde(default)]
     pub(crate) failed_luns: Vec<FailedLun>,
+    /// Why a snapshot of the target would be refused; null if nothing is known against it.
+    pub(crate) snapshot_refusal: Option<String>,
 }
 
 /// An optional LUN that could not be opened. Initiators do not see it.
@@ -112,6 +132,40 @@ pub(crate) struct ServedLun {
     pub(crate) used_by: Option<String>,
     /// The reservation in words, such as `held by b for group data`; null if there is none.
     pub(crate) summary: Option<String>,
+    /// The use of this disk since the server opened it, up to 64 periods. The last is the present one.
+    #[serde(default)]
+    pub(crate) timeline: Vec<Period>,
+    /// The changes that the LUN does not allow.
+    #[serde(default)]
+    pub(crate) refusals: Refusals,
+}
+
+/// A period in which the use of a LUN did not change.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Period {
+    /// Its start, in UTC.
+    pub(crate) since: String,
+    /// The node that uses the LUN, or `all registrants`; null if it is free or released.
+    pub(crate) node: Option<String>,
+    /// The node that holds the reservation for `node`, and forwards its I/O.
+    pub(crate) relay: Option<String>,
+    /// Whether the holder of the reservation has no session.
+    pub(crate) gone: bool,
+}
+
+/// For each change, why it would be refused whatever its parameters; null if nothing is known against it.
+#[derive(Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Refusals {
+    /// Growing the LUN.
+    pub(crate) grow: Option<String>,
+    /// Converting it.
+    pub(crate) convert: Option<String>,
+    /// Renaming its image.
+    pub(crate) rename: Option<String>,
+    /// Deleting it.
+    pub(crate) delete: Option<String>,
 }
 
 /// The health of a LUN.

@@ -18,6 +18,7 @@ use crate::manager::maintenance::{Maintenance, Work};
 use crate::manager::refusal::ApiError;
 use crate::settings::spec::LunAddress;
 use crate::store::snapshots::{Action, Catalog, Entry, file_of};
+use crate::telemetry::events::EventKind;
 use crate::volume::change::online;
 use crate::volume::change::snapshots::transaction::{Cause, Outcome, Participant, Transaction};
 use crate::volume::change::snapshots::tree::Tree;
@@ -32,7 +33,7 @@ use crate::volume::{host, space};
 
 /// Maximum number of LUNs in one snapshot transaction. All LUNs are processed at the same time, each on one
 /// of the runtime's 512 blocking threads.
-const LUNS_MAX: usize = 256;
+pub(in crate::manager) const LUNS_MAX: usize = 256;
 
 /// A LUN that can have snapshots.
 pub(super) struct Member {
@@ -57,12 +58,7 @@ impl Member {
     fn check(named: &Named) -> Result<(), ApiError> {
         named.refuse_rbd("snapshot it with `lun snapshot`")?;
         refuse_format(named)?;
-        let LunImage { spec, file, .. } = named.lun.image().clone();
-        let reason = match file {
-            None => "is closed",
-            _ if spec.path != *named.lun.path => "has an inserted medium",
-            _ => return Ok(()),
-        };
+        let Some(reason) = obstacle(named) else { return Ok(()) };
         Err(ApiError::conflict(format!("LUN {} {reason}; nothing was changed", named.name())))
     }
 
@@ -76,16 +72,33 @@ impl Member {
     }
 }
 
-/// Fails unless the LUN is a VHDX or VHD file, which alone have snapshots.
-pub(in crate::manager) fn refuse_format(named: &Named) -> Result<(), ApiError> {
+/// Why a LUN cannot be part of a snapshot of several, such as `is closed`. Reads no file.
+pub(in crate::manager) fn obstacle(named: &Named) -> Option<String> {
+    let LunImage { spec, file, .. } = named.lun.image().clone();
+    Some(match other_kind(named) {
+        _ if named.lun.is_rbd() => "is an RBD LUN, whose snapshots are taken one at a time".into(),
+        Some(kind) => format!("is {kind}, so it has no snapshots"),
+        None if file.is_none() => "is closed".into(),
+        None if spec.path != *named.lun.path => "has an inserted medium".into(),
+        None => return None,
+    })
+}
+
+/// What the LUN is, unless it is a VHDX or VHD file, which alone have snapshots.
+fn other_kind(named: &Named) -> Option<String> {
     let LunImage { format, file, .. } = named.lun.image().clone();
-    let kind = match file {
+    Some(match file {
         _ if format == DiskFormat::Nbd => "an NBD export".into(),
         _ if format.builtin().is_none() => format!("a {format} image that QEMU writes"),
         Some(file) if file.is_device() => "a block device".into(),
         _ if format != Format::Vhd && format != Format::Vhdx => format!("a {format} image"),
-        _ => return Ok(()),
-    };
+        _ => return None,
+    })
+}
+
+/// Fails unless the LUN's format has snapshots.
+pub(in crate::manager) fn refuse_format(named: &Named) -> Result<(), ApiError> {
+    let Some(kind) = other_kind(named) else { return Ok(()) };
     Err(ApiError::conflict(format!(
         "LUN {} is {kind}, so it has no snapshots; nothing was changed. {}",
         named.name(),
@@ -105,7 +118,8 @@ pub(super) struct Group {
     pub(super) members: Vec<Member>,
     /// One error for each writable LUN that cannot have snapshots, and so is not in `members`.
     pub(super) excluded: Vec<ApiError>,
-    hung: Hung,
+    /// The LUNs that are missing from `members` because their snapshots are unknown.
+    pub(super) unreadable: Hung,
 }
 
 /// The writable LUNs whose snapshots are unknown because their storage hangs.
@@ -129,12 +143,14 @@ pub(super) fn hung(inventory: &Inventory, target: Option<&IscsiName>) -> Hung {
         (named, call)
     };
     let luns = luns_of(inventory, target).into_iter().filter(is_writable);
-    let calls: Vec<_> = luns.filter(|named| Member::check(named).is_ok()).map(start).collect();
-    let failed = |(named, call): (Named, Call<()>)| {
-        let reason = format!("LUN {}: cannot read the snapshots of {}", named.name(), call.wait().err()?);
-        Some((named.address(), ApiError::conflict(reason)))
-    };
+    let calls: Vec<_> = luns.filter(|named| obstacle(named).is_none()).map(start).collect();
+    let failed =
+        |(named, call): (Named, Call<()>)| Some((named.address(), unread(&named, call.wait().err()?)));
     calls.into_iter().filter_map(failed).collect()
+}
+
+fn unread(named: &Named, reason: impl std::fmt::Display) -> ApiError {
+    ApiError::conflict(format!("LUN {}: cannot read its snapshots: {reason}", named.name()))
 }
 
 impl Group {
@@ -161,7 +177,32 @@ impl Group {
         }
         let members = members.into_iter().map(|named| Member::load(named, parents));
         let subject = target.as_ref().map_or("the server".into(), |target| format!("target {target}"));
-        Ok(Self { target, subject, luns, members: members.collect::<Result<_, _>>()?, excluded, hung })
+        Ok(Self {
+            target,
+            subject,
+            luns,
+            members: members.collect::<Result<_, _>>()?,
+            excluded,
+            unreadable: hung,
+        })
+    }
+
+    /// Collects the LUNs of `target` for a listing. One that is `hung`, or has a damaged catalog, does not affect
+    /// the others. Blocks.
+    pub(super) fn survey(maintenance: &Maintenance, target: IscsiName, hung: &Hung) -> Self {
+        let (mut members, mut unreadable, mut seen) = (Vec::new(), Hung::new(), BTreeSet::new());
+        let luns = luns_of(&maintenance.inventory, Some(&target));
+        let can_have = |named: &&Named| is_writable(named) && obstacle(named).is_none();
+        for named in luns.iter().filter(can_have).filter(|named| seen.insert(named.lun.naa)) {
+            let load =
+                || Member::load(named.clone(), &maintenance.parents).map_err(|error| unread(named, error));
+            match hung.get(&named.address()).cloned().map_or_else(load, Err) {
+                Ok(member) => members.push(member),
+                Err(error) => _ = unreadable.insert(named.address(), error),
+            }
+        }
+        let subject = format!("target {target}");
+        Self { target: Some(target), subject, luns, members, excluded: Vec::new(), unreadable }
     }
 
     /// Collects the LUNs for a read-only request, without resolving pending transactions.
@@ -181,11 +222,18 @@ impl Group {
             members.push(Member::load(named.clone(), parents)?);
         }
         let (target, subject) = (Some(named.target.clone()), format!("LUN {}", named.name()));
-        Ok(Self { target, subject, luns: vec![named], members, excluded: Vec::new(), hung: Hung::new() })
+        Ok(Self {
+            target,
+            subject,
+            luns: vec![named],
+            members,
+            excluded: Vec::new(),
+            unreadable: Hung::new(),
+        })
     }
 
-    pub(super) fn refuse_hung(&self) -> Result<(), ApiError> {
-        self.hung.values().next().cloned().map_or(Ok(()), Err)
+    pub(super) fn refuse_unreadable(&self) -> Result<(), ApiError> {
+        self.unreadable.values().next().cloned().map_or(Ok(()), Err)
     }
 
     /// Whether `members` includes every LUN that was snapshotted together under `name`.
@@ -208,7 +256,7 @@ impl Group {
 
     /// The snapshot to revert to if the user does not name one.
     pub(super) fn current(&self) -> Result<String, ApiError> {
-        self.refuse_hung()?;
+        self.refuse_unreadable()?;
         let names: BTreeSet<_> = self.members.iter().filter_map(|member| member.current()).collect();
         let mut names = Vec::from_iter(names);
         if names.len() > 1 {
@@ -224,7 +272,7 @@ impl Group {
     /// that had the same file name.
     pub(super) fn select(&mut self, name: &str) -> Result<(), ApiError> {
         if !self.has_all_of(name) {
-            self.refuse_hung()?;
+            self.refuse_unreadable()?;
         }
         self.members.retain(|member| member.catalog.entry(name).is_some());
         if self.members.is_empty() {
@@ -418,7 +466,7 @@ async fn transact_boxed(
     }
     let Some(coordinator) = volumes.first() else { return Ok(()) };
     let transaction = Transaction::new(coordinator, volumes.len()).map_err(ApiError::failed)?;
-    let run = |named, work| take_part(maintenance, named, change, event, work);
+    let run = |named, work| take_part(maintenance, named, change, work);
     let mut failures = match transaction.prepare(&volumes, &action) {
         Ok(participants) => {
             let changes = members.iter().zip(work).zip(participants).map(|((member, work), participant)| {
@@ -429,6 +477,10 @@ async fn transact_boxed(
         Err(error) => vec![(Cause::Own, error.into())],
     };
     let (outcome, unsettled) = transaction.end(&volumes);
+    let is_merged = failures.is_empty() || !matches!(action, Action::Delete { .. });
+    if matches!(outcome, Some(Outcome::Committed)) && is_merged {
+        report(maintenance, members, event);
+    }
     members.iter().for_each(|member| space::keep_reserve(&member.image, online::is_child(&member.named.lun)));
     let later = |error| ApiError::failed(format!("{error}; the next snapshot command or restart cleans up"));
     let unsettled = unsettled.into_iter().map(later);
@@ -456,18 +508,29 @@ async fn transact_boxed(
     Err(ApiError { status: first.status, reason: reasons.join("; ") })
 }
 
+/// Records one event for a change to all `members`.
+fn report(maintenance: &Maintenance, members: &[Member], event: &str) {
+    let targets = BTreeSet::from_iter(members.iter().map(|member| member.named.target.to_string()));
+    let (subject, text) = match (members, targets.len()) {
+        ([only], _) => (only.named.name(), event.into()),
+        (_, 1) => (targets.into_iter().collect(), format!("{} LUNs: {event}", members.len())),
+        (_, count) => (String::new(), format!("{} LUNs of {count} targets: {event}", members.len())),
+    };
+    maintenance.inventory.server.events().record(EventKind::Configuration, subject, "", text);
+}
+
 /// Runs one LUN's part of a transaction, and returns its failure.
 async fn take_part(
     maintenance: &Maintenance,
     named: Named,
     change: MediumChange,
-    event: &str,
     work: Box<Work>,
 ) -> Option<(Cause, ApiError)> {
     // The server returns only the text of the error.
     let (sender, cause) = mpsc::channel();
     let work =
         move |lun: &_, parents: &_| work(lun, parents).inspect_err(|error| _ = sender.send(Cause::of(error)));
-    let error = maintenance.change_as(&named, change, false, event, Box::new(work)).await.err()?;
+    // The transaction has one event for all LUNs.
+    let error = maintenance.change_as(&named, change, false, "", Box::new(work)).await.err()?;
     Some((cause.try_recv().unwrap_or(Cause::Own), error))
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::manager::model::LunChanged;
+use crate::manager::model::{LunChanged, Problem};
 
 /// Which snapshots to list.
 #[derive(Serialize, Deserialize)]
@@ -13,6 +13,9 @@ use crate::manager::model::LunChanged;
 pub(crate) struct SnapshotsQuery {
     /// List only this target's snapshots.
     pub(crate) target: Option<String>,
+    /// Do not fail if the snapshots of some LUNs cannot be read, but list those LUNs in `unreadable`.
+    #[serde(default)]
+    pub(crate) partial: bool,
 }
 
 /// Takes a snapshot of all writable LUNs of one target, or of all targets.
@@ -88,6 +91,9 @@ pub(crate) struct LunReset {
 pub(crate) struct TargetSnapshots {
     /// The snapshots, grouped by target, oldest first.
     pub(crate) snapshots: Vec<TargetSnapshot>,
+    /// With `partial`, the LUNs whose snapshots are missing from the list.
+    #[serde(default)]
+    pub(crate) unreadable: Vec<Problem>,
 }
 
 /// A snapshot of a target.

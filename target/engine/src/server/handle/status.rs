@@ -12,6 +12,7 @@ use crate::device::reservation::Record;
 use crate::iscsi::trace::{TooManyTraces, Traced};
 use crate::telemetry::counters::{CommandTotals, Totals};
 use crate::telemetry::events::Events;
+use crate::telemetry::holders::Usage;
 use crate::topology::config::{PortalGroups, Redirect};
 
 /// The current status of a target.
@@ -127,6 +128,14 @@ impl ServerHandle {
     #[must_use]
     pub fn events(&self) -> Arc<Events> {
         self.shared.events.clone()
+    }
+
+    /// Who uses a LUN, and who did before.
+    #[doc(hidden)]
+    pub fn usage(&self, target: &IscsiName, number: u16) -> Option<Usage> {
+        let unit = self.unit_at(target, number)?;
+        let record = || Arc::new(unit.lock().reservation_record().clone());
+        Some(unit.keeper.reports.usage(|| (!unit.keeper.is_writing()).then(record)))
     }
 
     /// All targets, sorted by name.

@@ -1,0 +1,45 @@
+//! Finds what needs attention in a status.
+
+use super::model::{Problem, ServedLun, Target};
+use super::refusal::without_advice;
+use crate::lun::health::State;
+
+/// The problems of all LUNs and the server's `warnings`, the severe first.
+pub(super) fn of(targets: &[Target], warnings: &[String]) -> Vec<Problem> {
+    let mut all =
+        Vec::from_iter(warnings.iter().map(|text| Problem { lun: None, severe: false, text: text.clone() }));
+    for target in targets {
+        let served = target.luns.iter().flat_map(|lun| of_lun(lun).map(|problem| (lun.number, problem)));
+        let failed =
+            target.failed_luns.iter().map(|lun| (lun.number, (true, format!("not served: {}", lun.reason))));
+        all.extend(served.chain(failed).map(|(number, (severe, text))| Problem {
+            lun: Some(format!("{}/{number}", target.name)),
+            severe,
+            text: without_advice(&text).into(),
+        }));
+    }
+    all.sort_by_key(|problem| !problem.severe);
+    all
+}
+
+/// Each problem, and whether it is severe.
+fn of_lun(lun: &ServedLun) -> impl Iterator<Item = (bool, String)> {
+    let health = lun.health.as_ref().and_then(|health| {
+        let state = State::ALL.into_iter().find(|state| state.name() == health.state)?;
+        let text = match (state, &health.reason) {
+            (State::Ok, warning) => warning.clone()?,
+            (_, Some(reason)) => format!("{}: {reason}", state.label()),
+            (_, None) => state.label().into(),
+        };
+        Some((state >= State::Stalled, text))
+    });
+    let reservations =
+        lun.reservations_lost.then(|| (true, "its reservations are lost, so all I/O is refused".into()));
+    let writes = (!lun.lost_writes.is_empty()).then(|| {
+        let hosts = lun.lost_writes.join(", ");
+        (true, format!("writes of {hosts} may be lost; unmount the disk and log in again there"))
+    });
+    let is_gone = lun.timeline.last().is_some_and(|now| now.gone);
+    let holder = lun.summary.clone().filter(|_| is_gone).map(|text| (false, text));
+    [health, reservations, writes, holder].into_iter().flatten()
+}
