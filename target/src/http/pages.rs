@@ -46,6 +46,8 @@ pub(super) static PAGES: &[Page] = &[
         content: Content::Fixed(concat!(
             include_str!("status/display.js"),
             include_str!("status/client.js"),
+            include_str!("status/selection.js"),
+            include_str!("status/problems.js"),
             include_str!("status/controls.js"),
             include_str!("status/storage.js"),
             include_str!("status/sessions.js"),

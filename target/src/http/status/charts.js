@@ -27,14 +27,14 @@ function ratesOf(growths, took) {
   };
 }
 
-// Adds a sample, and returns the rates of each logical unit.
+// Adds a sample, and updates the `rates` of each logical unit.
 function sample(status) {
   const now = performance.now();
   const before = counted;
-  // Events cause extra refreshes, whose short intervals would show as peaks.
-  if (before && now - before.now < 1000) return rates;
+  // Changes cause extra refreshes, whose short intervals would show as peaks.
+  if (before && now - before.now < 800) return;
   counted = { now, units: countersOf(status) };
-  if (!before) return rates;
+  if (!before) return;
   const took = (now - before.now) / 1000;
   const growths = [...counted.units].map(([naa, own]) => {
     // Counters start over when a LUN is added again or the server restarts.
@@ -44,7 +44,6 @@ function sample(status) {
   rates = new Map(growths.map(([naa, growth]) => [naa, ratesOf([growth], took)]));
   samples.push({ now, ...ratesOf(growths.map(([, growth]) => growth), took) });
   while (now - samples[0].now > WINDOW) samples.shift();
-  return rates;
 }
 
 function showCharts() {

@@ -11,6 +11,12 @@ function make(tag, classes, ...children) {
   return node;
 }
 
+function groupBy(items, keyOf) {
+  const groups = new Map();
+  for (const item of items) groups.get(keyOf(item))?.push(item) ?? groups.set(keyOf(item), [item]);
+  return groups;
+}
+
 function withData(node, data) {
   Object.assign(node.dataset, data);
   return node;
@@ -24,14 +30,20 @@ function disclosure(key, summary, lines) {
 
 // Replaces the children of `parent` in place, so that focus, selections and opened details survive a refresh.
 function fill(parent, children) {
-  const old = [...parent.childNodes];
-  children.forEach((fresh, n) => old[n] ? update(old[n], fresh) : parent.append(fresh));
-  for (const extra of old.slice(children.length)) extra.remove();
+  const wanted = children.filter(Boolean);
+  const keyed = new Map([...parent.children].map(old => [old.dataset.key, old]));
+  wanted.forEach((fresh, n) => {
+    const here = parent.childNodes[n] ?? null;
+    const old = fresh.dataset?.key ? keyed.get(fresh.dataset.key) : here?.dataset?.key ? null : here;
+    if (!old || old !== here) parent.insertBefore(old ?? fresh, here);
+    if (old) update(old, fresh);
+  });
+  for (const extra of [...parent.childNodes].slice(wanted.length)) extra.remove();
 }
 
 function update(old, fresh) {
   if (old.isEqualNode(fresh)) return;
-  const isSame = old.nodeName === fresh.nodeName && old.dataset && old.dataset.key === fresh.dataset.key;
+  const isSame = old.nodeName === fresh.nodeName && old.dataset;
   if (!isSame) return old.replaceWith(fresh);
   for (const name of old.getAttributeNames()) {
     if (name !== "open" && !fresh.hasAttribute(name)) old.removeAttribute(name);
@@ -44,12 +56,17 @@ function update(old, fresh) {
   fill(old, [...fresh.childNodes]);
 }
 
-function bytes(value) {
+// `decimals` gives the number of decimal places for a value and the index of its unit.
+function scaled(value, decimals) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
   let unit = 0;
   for (; value >= 1024 && unit < units.length - 1; unit++) value /= 1024;
-  return `${value >= 100 || unit === 0 ? Math.round(value) : Number(value.toFixed(1))} ${units[unit]}`;
+  return `${Number(value.toFixed(decimals(value, unit)))} ${units[unit]}`;
 }
+
+const bytes = value => scaled(value, (value, unit) => value >= 100 || unit === 0 ? 0 : 1);
+// The size of a disk, in which a growth by one MiB shows.
+const size = value => scaled(value, (_, unit) => Math.max(3, 3 * (unit - 2)));
 
 function seconds(value) {
   if (value >= 1) return `${value.toFixed(2)} s`;
@@ -80,9 +97,9 @@ function colour(node) {
 }
 
 // Only nodes that have held a LUN have a colour.
-function swatch(node) {
+function swatch(node, isGone) {
   if (!colours.has(node)) return null;
-  const mark = make("span", "swatch");
+  const mark = make("span", isGone ? "swatch gone" : "swatch");
   mark.style.color = colour(node);
   return mark;
 }

@@ -1,18 +1,18 @@
-// Polls the server, and says whether it answers.
+// Polls the server, and says whether it answers. The server decides what is true; the page only displays it.
+//
+// No request waits for news: a browser has six connections to a server, which all its tabs share.
 
-// A silent server is reported after at most PAUSE + STATUS_LIMIT. Times are in milliseconds.
-const PAUSE = 2000;
+// A silent server is reported after PAUSE + STATUS_LIMIT. Times are in milliseconds.
+const PAUSE = 1000;
 const STATUS_LIMIT = 5000;
-const EVENTS_WAIT = 25000;
-// Listing space reads files, which may be slow.
-const SPACE_LIMIT = 60000;
+// Listing space and snapshots reads files, which may be slow.
+const FILES_PAUSE = 5000;
+const FILES_LIMIT = 60000;
 
 // Ends the polls that use the previous token.
 let polls = new AbortController();
 let answered = null;
 let lastEvent = 0;
-// The process whose events are listed.
-let server = null;
 const refreshes = new EventTarget();
 
 const refresh = () => refreshes.dispatchEvent(new Event("refresh"));
@@ -26,101 +26,90 @@ function untilRefresh(limit) {
   });
 }
 
-function showState(text, kind) {
-  at("state").textContent = text;
-  at("state").className = `state ${kind}`;
-  document.title = kind === "good" ? "Lunkeep" : `Lunkeep: ${text}`;
+function show() {
+  if (!known.status || !at("stale").hidden) return;
+  const { version, pid, portals } = known.status;
+  at("main").hidden = false;
+  at("sign-out").hidden = !token;
+  at("about").textContent = `${version} · process ${pid} · ${portals.join("  ")}`;
+  const targets = selectTargets();
+  showProblems();
+  showLanes(targets);
+  showTargets(targets);
+  showEvents(targets);
+  showSessions(targets);
+  showCharts();
 }
 
-function showStale(isStale) {
-  document.body.classList.toggle("stale", isStale);
-  at("stale").hidden = !isStale;
-  if (!isStale) return;
-  showState("server not responding", "bad");
-  const since = answered ? ` since ${clock(answered)}, so this page is out of date` : "";
-  at("stale").textContent = `No answer${since}. Check the server and the network.`;
-}
-
-function showHealth(status) {
-  const states = status.targets.flatMap(target =>
-    [...target.luns.map(lun => lun.health?.state), ...target.failed_luns.map(() => "failed")]);
-  const worst = ["failed", "stalled", "low_space"].find(name => states.includes(name));
-  const mode = status.draining ? "draining" : "serving";
-  if (!worst) return showState(mode, status.draining ? "warn" : "good");
-  const [label, kind] = HEALTH[worst];
-  showState(`${mode}, ${count(states.filter(name => name === worst).length, "LUN")} ${label}`, kind);
+function showStale(error) {
+  document.body.classList.toggle("stale", Boolean(error));
+  at("stale").hidden = !error;
+  if (!error) return;
+  const isSilent = error instanceof Silent;
+  showState(isSilent ? "server not responding" : "status unknown", "bad");
+  at("alarm").hidden = true;
+  const cause = isSilent ? "No answer. Check the server and the network." : sentence(`cannot show the status: ${error.message}`);
+  at("stale").textContent = cause + (answered ? ` This page is out of date since ${clock(answered)}.` : "");
 }
 
 function askForToken() {
   polls.abort();
-  showStale(false);
+  showStale(null);
   showState("token required", "warn");
-  at("main").hidden = true;
-  at("door").hidden = false;
   at("refused").textContent = token ? "Invalid token." : "";
+  setToken("");
+  known.status = null;
+  at("dialog").close();
+  for (const id of ["main", "alarm", "sign-out"]) at(id).hidden = true;
+  at("door").hidden = false;
+  at("token").select();
 }
 
-async function pollStatus() {
-  // A gateway refuses to show reservations that it cannot confirm.
-  const confirmed = get("/v1/reservations", STATUS_LIMIT).catch(() => ({ body: { luns: [] } }));
-  const requests = ["/v1/status", "/v1/sessions"].map(path => get(path, STATUS_LIMIT));
-  const [status, sessions, reservations] = (await Promise.all([...requests, confirmed])).map(answer => answer.body);
-  targets = status.targets;
-  if (server !== status.pid) {
-    // The events come first, because they give the nodes their colours.
-    const { body } = await get("/v1/events", STATUS_LIMIT);
-    clearEvents();
-    showEvents(body.events);
-    lastEvent = body.last;
-    server = status.pid;
-  }
+async function pollStatus(signal) {
+  const [status, sessions, reservations] = await Promise.all([
+    get("/v1/status", STATUS_LIMIT),
+    get("/v1/sessions", STATUS_LIMIT),
+    // A gateway refuses to show reservations that it cannot confirm.
+    getPart("registrations", "/v1/reservations", STATUS_LIMIT),
+  ]);
+  const isRestarted = status.started !== known.status?.started;
+  const { events, last } = await get(`/v1/events?after=${isRestarted ? 0 : lastEvent}`, STATUS_LIMIT);
+  if (signal.aborted) return;
+  Object.assign(known, { status, sessions, reservations }, isRestarted && { events: [] });
+  addEvents(events);
+  lastEvent = last;
+  if (isRestarted || events.some(event => event.kind === "configuration")) refresh();
+  sample(status);
+  showStale(null);
+  show();
   answered = serverTime();
-  at("main").hidden = false;
-  at("about").textContent = `${status.version} · process ${status.pid} · ${status.portals.join("  ")}`;
-  showStale(false);
-  showHealth(status);
-  noteCurrentHolders();
-  showLanes();
-  showLuns(status, reservations, sample(status));
-  showSessions(sessions);
-  showCharts();
   document.body.dataset.rounds = Number(document.body.dataset.rounds ?? 0) + 1;
 }
 
-// Apart from the status, because these requests read files, which may hang.
-async function pollSpace() {
-  const { body, mayPost } = await get("/v1/luns", SPACE_LIMIT);
-  if (mayChange !== mayPost) refresh();
-  mayChange = mayPost;
-  const isStalled = body.luns.some(lun => lun.state === "stalled");
-  showSpace(body, isStalled ? [] : (await get("/v1/snapshots", SPACE_LIMIT)).body.snapshots);
+// Apart from the status, because these requests read files, which may hang. Hidden tabs leave the connections to others.
+async function pollFiles(signal) {
+  if (document.hidden && known.space) return;
+  const space = await getPart("the space in use", "/v1/luns", FILES_LIMIT);
+  if (signal.aborted) return;
+  known.space = space;
+  mayChange = space?.mayPost ?? mayChange;
+  show();
+  known.snapshots = await getPart("snapshots", "/v1/snapshots?partial=true", FILES_LIMIT);
+  show();
 }
 
-async function pollEvents() {
-  if (server === null) return;
-  const after = lastEvent;
-  const { body } = await get(`/v1/events?after=${after}&wait=${EVENTS_WAIT / 1000}`, EVENTS_WAIT + STATUS_LIMIT);
-  // A restarted server numbers its events anew, even if it has the same process ID.
-  if (body.last < after) server = null;
-  if (server === null || after !== lastEvent) return;
-  lastEvent = body.last;
-  showEvents(body.events);
-  if (body.events.some(event => !event.routine)) refresh();
-}
-
-async function repeat(signal, poll, pause, onFailure) {
+async function repeat(signal, poll, pause) {
   while (!signal.aborted) {
     // A refresh that is asked for during the poll must not be lost.
-    const due = pause();
+    const due = untilRefresh(pause);
     try {
-      await poll();
-      await Promise.all([due, sleep(200)]);
+      await poll(signal);
     } catch (error) {
       if (signal.aborted) return;
       if (error instanceof Denied) return askForToken();
-      onFailure();
-      await sleep(PAUSE);
+      showStale(error);
     }
+    await Promise.all([due, sleep(200)]);
   }
 }
 
@@ -129,10 +118,21 @@ function start() {
   polls = new AbortController();
   mayChange = false;
   at("door").hidden = true;
-  const reloadEvents = () => { server = null; };
-  repeat(polls.signal, pollStatus, () => untilRefresh(PAUSE), () => showStale(true));
-  repeat(polls.signal, pollSpace, () => untilRefresh(2 * PAUSE), () => {});
-  repeat(polls.signal, pollEvents, () => null, reloadEvents);
+  repeat(polls.signal, pollStatus, PAUSE);
+  repeat(polls.signal, pollFiles, FILES_PAUSE);
+}
+
+// Opens the row of a LUN, wherever it is hidden.
+function reveal(lun) {
+  const target = lun.replace(/\/\d+$/, "");
+  const row = () => [...at("luns").querySelectorAll("[data-lun]")].find(own => own.dataset.lun === lun);
+  at("filter").value = "";
+  unfolded.set(target, true);
+  show();
+  if (!row()) unabridged.add("targets").add(`LUNs of ${target}`);
+  show();
+  row()?.scrollIntoView({ block: "center" });
+  row()?.setAttribute("open", "");
 }
 
 at("login").addEventListener("submit", event => {
@@ -140,20 +140,39 @@ at("login").addEventListener("submit", event => {
   setToken(at("token").value.trim());
   start();
 });
+at("sign-out").addEventListener("click", () => {
+  setToken("");
+  location.replace(location.pathname);
+});
 at("change").addEventListener("submit", event => {
   event.preventDefault();
   confirmDialog().then(refresh);
 });
-at("main").addEventListener("click", event => event.target.dataset.control && openDialog(event.target.dataset));
+at("main").addEventListener("click", event => {
+  const element = event.target.closest("button, a");
+  if (!element) return;
+  const { control, list, fold, reveal: lun } = element.dataset;
+  event.preventDefault();
+  if (lun) return reveal(lun);
+  if (control) {
+    failures.delete("change");
+    openDialog(element.dataset);
+  }
+  if (list && !unabridged.delete(list)) unabridged.add(list);
+  if (fold) unfolded.set(fold, element.getAttribute("aria-expanded") === "false");
+  show();
+});
+at("filter").addEventListener("input", () => {
+  unfolded.clear();
+  show();
+});
 at("cancel").addEventListener("click", () => at("dialog").close());
-at("routine").addEventListener("change", filterEvents);
+at("routine").addEventListener("change", show);
 // Browsers slow the timers of hidden pages.
 document.addEventListener("visibilitychange", refresh);
 
 // A plus sign is one here, and no space as in a form: Base64 has it.
 const given = new URLSearchParams(location.hash.slice(1).replaceAll("+", "%2B")).get("token");
-if (given) {
-  setToken(given);
-  history.replaceState(null, "", location.pathname);
-}
+if (given) setToken(given);
+history.replaceState(null, "", location.pathname);
 start();

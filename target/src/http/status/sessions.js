@@ -1,24 +1,27 @@
 // Shows one row for each node that is logged in, with its sessions as the detail.
 
-function showSessions({ sessions }) {
-  const nodes = new Map();
-  for (const session of sessions) {
-    const node = session.node ?? short(session.initiator);
-    nodes.set(node, [...nodes.get(node) ?? [], session]);
-  }
-  const rows = [...nodes.keys()].sort().map(node => nodeRow(node, nodes.get(node)));
-  fill(at("sessions"), rows.length ? rows : [make("p", "soft", "No initiator is logged in.")]);
+function showSessions(targets) {
+  const selected = new Set(targets.map(own => own.target.name));
+  const nodes = groupBy(known.sessions.sessions, session => session.node ?? short(session.initiator));
+  const isFenced = node => nodes.get(node).some(own => own.fenced);
+  const isWanted = node => matches(node) || nodes.get(node).some(own => selected.has(own.target));
+  const names = [...nodes.keys()].filter(isWanted).sort().sort((one, other) => isFenced(other) - isFenced(one));
+  const [shown, more] = abridge("nodes", names, "initiator");
+  const none = make("p", "soft", nodes.size ? "Nothing matches the filter." : "No initiator is logged in.");
+  fill(at("sessions"), shown.length ? [...shown.map(node => nodeRow(node, nodes.get(node))), more] : [none]);
 }
 
 function nodeRow(node, sessions) {
   const fenced = sessions.filter(own => own.fenced).map(own => own.group ? `fenced from ${own.group}` : "fenced");
+  const relays = new Set(sessions.map(own => own.relays_for).filter(Boolean));
   const addresses = new Set(sessions.map(own => own.peer.replace(/:\d+$/, "")));
   const summary = make("div", "line",
     swatch(node),
     make("b", "name", node),
     ...[...new Set(fenced)].map(text => withData(tag(text, "bad"), { fenced: node })),
+    ...[...relays].map(owner => tag(`relays for ${owner}`, "warn")),
     make("span", "soft name", `${count(sessions.length, "session")} from ${[...addresses].join(", ")}`));
-  return withData(make("div", "row", disclosure(node, [summary], sessions.map(sessionDetail))), { node });
+  return withData(make("div", "row", disclosure(node, [summary], sessions.map(sessionDetail))), { key: node, node });
 }
 
 function sessionDetail(session) {

@@ -1,4 +1,4 @@
-// Shows the LUNs, and their space, snapshots and clones.
+// Shows each target with its LUNs and snapshots.
 
 const HEALTH = {
   ok: ["ok", "good"],
@@ -7,55 +7,101 @@ const HEALTH = {
   failed: ["failed", "bad"],
 };
 
-const heading = (name, facts, button) =>
-  make("div", "heading", make("div", "target", name), withButton(make("span", "soft name", facts), button));
-const withButton = (content, button) => make("div", "line unbroken", content, button);
-
-function showLuns(status, reservations, rates) {
-  const reserved = new Map(reservations.luns.map(lun => [lun.lun, lun]));
-  fill(at("luns"), status.targets.flatMap(target => {
-    const facts = [target.alias, count(target.sessions, "session"), target.redirect && `redirected to ${target.redirect.to}`];
-    return [
-      heading(target.name, facts.filter(Boolean).join(" · "), control("Add LUN", "add", { target: target.name })),
-      ...target.luns.map(lun => lunRow(target.name, lun, reserved.get(`${target.name}/${lun.number}`), rates.get(lun.naa))),
-      ...target.failed_luns.map(lun => withData(
-        make("div", "row line", make("b", "", `LUN ${lun.number}`), make("span", "name state bad", `not served: ${lun.reason}`)),
-        { failed: `${target.name}/${lun.number}` })),
-    ];
-  }));
+function showTargets(targets) {
+  const byName = (list, name) => new Map(list?.map(own => [name(own), own]));
+  const details = {
+    reservations: byName(known.reservations?.luns, own => own.lun),
+    space: byName(known.space?.luns, own => `${own.target}/${own.number}`),
+    snapshots: groupBy(known.snapshots?.snapshots ?? [], own => own.target),
+  };
+  const isSmall = targets.length === 1 || targets.flatMap(own => own.luns).length <= FIRST;
+  const [shown, more] = abridge("targets", targets, "target");
+  const blocks = shown.map(own => targetBlock(own, unfolded.get(own.target.name) ?? (isSmall || own.problems.length > 0), details));
+  const none = filterWords().length ? "Nothing matches the filter." : "No target is served.";
+  fill(at("luns"), blocks.length ? [...blocks, more] : [make("p", "soft", none)]);
 }
 
-function lunRow(target, lun, reservation, rate) {
-  const grow = !lun.read_only && lun.medium && control("Grow", "grow", { target, number: lun.number });
-  const image = make("span", "name", `${fileName(lun.path)} · ${bytes(lun.size)}`);
-  const title = withButton(make("div", "line", make("b", "", `LUN ${lun.number}`), image, health(lun.health)), grow);
+function targetBlock({ target, luns, problems }, isOpen, details) {
+  const usage = luns.map(({ name }) => details.space.get(name));
+  const used = usage.reduce((sum, own) => sum + (own?.disk_usage ?? 0) + (own?.snapshot_usage ?? 0), 0);
+  const facts = [
+    target.alias,
+    count(luns.length, "LUN"),
+    count(target.sessions, "session"),
+    used > 0 && `${bytes(used)} used`,
+    target.redirect && `redirected to ${target.redirect.to}`,
+  ];
+  const heading = withData(make("button", "heading",
+    make("span", `target state ${problemKind(problems)}`, make("span", "", target.name)),
+    make("span", "soft name", facts.filter(Boolean).join(" · "))), { fold: target.name });
+  heading.setAttribute("aria-expanded", isOpen);
+  const content = isOpen ? targetContent(target, luns, details) : [];
+  return withData(make("div", "block", heading, ...content), { key: target.name, target: target.name });
+}
+
+function targetContent(target, luns, details) {
+  const [shown, moreLuns] = abridge(`LUNs of ${target.name}`, luns, "LUN");
+  const taken = details.snapshots.get(target.name) ?? [];
+  const roots = taken.filter(snapshot => !taken.some(other => other.name === snapshot.parent));
+  const tree = roots.flatMap(root => snapshotRows(taken, root, 0));
+  const [snapshots, moreSnapshots] = abridge(`snapshots of ${target.name}`, tree, "snapshot");
+  const subject = { target: target.name };
+  return [
+    ...shown.map(own => own.lun.health === undefined ? unservedRow(own) : lunRow(own, details)),
+    moreLuns,
+    ...snapshots,
+    moreSnapshots,
+    controls(subject, [["Add LUN", "add"], ["Create snapshot", "snapshot", target.snapshot_refusal]]),
+  ];
+}
+
+const problemLines = problems => problems.map(own => make("div", `name ${problemKind([own])}`, problemText(own)));
+
+function unservedRow({ lun, name, problems }) {
+  const title = make("div", "line", make("b", "", `LUN ${lun.number}`), make("span", "name", fileName(lun.path)));
+  return withData(make("div", "row", title, ...problemLines(problems)), { key: name, lun: name });
+}
+
+function lunRow({ lun, name, problems }, details) {
+  const space = details.space.get(name);
+  const title = make("div", "line",
+    make("b", "", `LUN ${lun.number}`),
+    make("span", "name", `${fileName(lun.path)} · ${size(lun.size)}`),
+    health(lun.health));
   const tags = [
     !lun.medium && "ejected",
     lun.read_only && "read-only",
+    space?.golden && `clone of ${fileName(space.golden)}`,
+    typeof space?.progress === "number" && `being copied, ${percent(space.progress)}`,
     lun.erasing !== null && `being erased, ${percent(lun.erasing)}`,
     lun.counted.errors > 0 && count(lun.counted.errors, "I/O error"),
   ];
-  const holder = make("span", lun.used_by ? "name" : "soft name", lun.summary ?? (lun.reserved ? "reserved" : "not reserved"));
+  const now = lun.timeline.at(-1);
+  const kind = now?.gone ? "warn" : now?.node ? "" : "soft";
+  const holder = make("span", `name ${kind}`, lun.summary ?? (lun.reserved ? "reserved" : "not reserved"));
   const usage = make("div", "line",
-    swatch(lun.used_by),
+    swatch(lun.used_by, now?.gone),
     withData(holder, { holder: lun.holder ?? "" }),
-    tag(lun.reservations_lost && "reservations lost", "bad"),
-    ...lun.lost_writes.map(name => tag(`writes of ${name} lost: unmount and log in again there`, "bad")),
     ...tags.map(text => tag(text)),
-    withData(make("span", "soft end", activity(lun, rate)), { activity: "" }));
-  const name = `${target}/${lun.number}`;
-  return withData(make("div", "row", title, disclosure(name, [usage], lunDetail(lun, reservation))), { lun: name });
+    withData(make("span", "soft end", activity(lun)), { activity: "" }));
+  const summary = [title, usage, ...problemLines(problems.filter(own => own.text !== lun.summary))];
+  const row = disclosure(name, summary, lunDetail(lun, space, details.reservations.get(name)));
+  const { grow, convert, rename, delete: remove } = lun.refusals;
+  const offers = [["Grow", "grow", grow], ["Convert", "convert", convert], ["Rename", "rename", rename], ["Delete", "delete", remove]];
+  row.append(controls({ lun: name, path: lun.path, size: lun.size }, offers) ?? "");
+  row.className = "row";
+  return withData(row, { lun: name });
 }
 
 function health(report) {
   if (!report) return null;
-  const { state, reason, since } = report;
-  const [label, kind] = HEALTH[state];
-  const text = label + (since ? ` since ${clock(since)}` : "") + (reason ? `: ${reason}` : "");
-  return withData(make("span", `name state ${state === "ok" && reason ? "warn" : kind}`, text), { health: state });
+  const [label, kind] = HEALTH[report.state];
+  const text = label + (report.since ? ` since ${clock(report.since)}` : "");
+  return withData(make("span", `state ${kind}`, text), { health: report.state });
 }
 
-function activity(lun, rate) {
+function activity(lun) {
+  const rate = rates.get(lun.naa);
   if (!rate) return "";
   const busy = [rate.read && `read ${bytes(rate.read)}/s`, rate.write && `write ${bytes(rate.write)}/s`].filter(Boolean);
   // A stalled LUN moves no data either.
@@ -63,11 +109,13 @@ function activity(lun, rate) {
   return busy.join(" · ") || waiting || "idle";
 }
 
-function lunDetail({ path, format, chain, claim, gateway, tasks }, reservation) {
+function lunDetail({ path, format, size, chain, claim, gateway, tasks }, space, reservation) {
   const registration = own => `${own.node}: ${own.initiator},i,${own.isid}, key ${own.key}` +
     (own.holds ? ", holder" : "") + (own.logged_in ? "" : ", not logged in");
+  const snapshots = space?.snapshot_usage ? `, and its snapshots ${bytes(space.snapshot_usage)}` : "";
   return [
-    `${path}, ${format}` + (chain > 1 ? `, ${count(chain - 1, "parent image")}` : ""),
+    `${path}, ${format}, ${size} bytes` + (chain > 1 ? `, ${count(chain - 1, "parent image")}` : ""),
+    typeof space?.disk_usage === "number" && `uses ${bytes(space.disk_usage)}${snapshots}`,
     tasks > 0 && `${count(tasks, "command")} in flight`,
     gateway && `owned by ${gateway.owner ? `gateway ${gateway.owner}` : "no gateway"}, ${gateway.access} here`,
     reservation && `${reservation.type_name ?? "no reservation"}, generation ${reservation.generation}`,
@@ -76,41 +124,13 @@ function lunDetail({ path, format, chain, claim, gateway, tasks }, reservation) 
   ];
 }
 
-function showSpace({ luns, golden_images }, snapshots) {
-  const rows = [...new Set(luns.map(lun => lun.target))].flatMap(target => {
-    const own = luns.filter(lun => lun.target === target);
-    const sum = name => own.reduce((all, lun) => all + (lun[name] ?? 0), 0);
-    const used = `${bytes(sum("disk_usage") + sum("snapshot_usage"))} used for ${bytes(sum("size"))}`;
-    const taken = snapshots.filter(snapshot => snapshot.target === target);
-    const roots = taken.filter(snapshot => !taken.some(other => other.name === snapshot.parent));
-    return [
-      heading(target, used, control("Create snapshot", "snapshot", { target })),
-      make("div", "row", ...own.filter(lun => lun.disk_usage !== null).map(usageRow)),
-      ...roots.flatMap(root => snapshotRows(taken, root, 0)),
-    ];
-  });
-  const clones = golden_images.map(({ path, clones }) =>
-    withData(heading(`Clones of ${fileName(path)}`, clones.map(short).join(", ")), { golden: path }));
-  fill(at("space"), [...rows, ...clones]);
-}
-
-function usageRow(lun) {
-  const facts = [
-    `LUN ${lun.number}`,
-    `${bytes(lun.disk_usage)} of ${bytes(lun.size)}`,
-    lun.snapshot_usage && `snapshots ${bytes(lun.snapshot_usage)}`,
-    lun.progress !== null && `being copied, ${percent(lun.progress)}`,
-  ];
-  return withData(make("div", "name", facts.filter(Boolean).join(" · ")), { usage: `${lun.target}/${lun.number}` });
-}
-
 function snapshotRows(all, { target, name, created, state, progress, current }, depth) {
   const row = make("div", "row line",
     make("span", "name", `snapshot ${name}`),
     make("time", "soft", clock(created * 1000)),
     tag(current && "current"),
     tag(progress === null ? state !== "complete" && state : `merging, ${percent(progress)}`),
-    state === "complete" && control("Revert", "revert", { target, name }));
+    ["complete", "partial"].includes(state) && control("Revert", "revert", { target, name }));
   row.style.paddingLeft = `${Math.min(depth, 6)}rem`;
   const children = all.filter(child => child.parent === name).flatMap(child => snapshotRows(all, child, depth + 1));
   return [withData(row, { snapshot: `${depth}/${name}` }), ...children];

@@ -1,58 +1,36 @@
 // Draws which node has used each reserved LUN, over time.
 
-// Holders kept for each LUN, which bounds a page that stays open.
-const HOLDERS_MAX = 500;
 // Distances between the ticks of the time axis, in seconds.
 const STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400];
 
-// For each subject `TARGET LUN NUMBER`, the changes of its holder, oldest first.
-const lanes = new Map();
-
-function noteHolder(subject, time, node) {
-  const lane = lanes.get(subject) ?? [];
-  if ((lane.at(-1)?.node ?? null) === node) return false;
-  if (node) colour(node);
-  lanes.set(subject, [...lane, { time, node }].slice(-HOLDERS_MAX));
-  return true;
-}
-
-// The subject of a LUN that several targets export lists them all.
-const places = subject => subject.split(", ");
-const lunsByPlace = () => new Map(targets.flatMap(target => target.luns.map(lun => [`${target.name} LUN ${lun.number}`, lun])));
-
-// A reservation that is older than the server's events has none of its own.
-function noteCurrentHolders() {
-  const luns = lunsByPlace();
-  const known = new Set([...lanes.keys()].flatMap(places).map(place => luns.get(place)?.naa));
-  for (const [place, lun] of luns) {
-    if (!known.has(lun.naa) && noteHolder(place, serverTime(), lun.used_by)) known.add(lun.naa);
-  }
-}
-
-function showLanes() {
-  const luns = lunsByPlace();
-  const shown = [...lanes].filter(([subject]) => places(subject).some(place => luns.has(place)));
+function showLanes(targets) {
+  const used = urgentFirst(targets.flatMap(own => own.luns).filter(({ lun }) => lun.timeline?.length));
+  // A disk that several targets export has one lane.
+  const disks = [...groupBy(used, ({ lun }) => lun.naa).values()].map(([first]) => first);
+  const [shown, more] = abridge("lanes", disks, "reserved LUN");
   at("timeline").hidden = !shown.length;
-  if (!shown.length) return;
-  const to = Math.max(serverTime(), ...shown.map(([, lane]) => lane.at(-1).time));
-  const from = Math.min(to - 10000, ...shown.map(([, lane]) => lane[0].time));
-  const position = time => (time - from) / (to - from) * 100;
-  shown.sort(([one], [other]) => one.localeCompare(other, [], { numeric: true }));
-  const rows = shown.flatMap(([subject, lane]) => {
-    const place = places(subject).find(own => luns.has(own));
-    const label = `${targets.length > 1 ? short(place) : `LUN ${luns.get(place).number}`} · ${fileName(luns.get(place).path)}`;
-    const cells = lane.map((part, n) => part.node && holderCell(part, lane[n + 1]?.time, position));
-    return [make("span", "name", label), withData(make("div", "bar", ...cells), { lane: subject })];
+  fill(at("more-lanes"), [more]);
+  if (!shown.length) return fill(at("lanes"), []);
+  const to = Math.max(serverTime(), ...shown.map(({ lun }) => Date.parse(lun.timeline.at(-1).since)));
+  // Nothing is known of the time before the server started.
+  const least = Math.min(10000, to - Date.parse(known.status.started));
+  const from = Math.min(to - Math.max(least, 1), ...shown.map(({ lun }) => Date.parse(lun.timeline[0].since)));
+  const position = time => (new Date(time) - from) / (to - from) * 100;
+  const rows = shown.flatMap(({ name, lun: { path, timeline } }) => {
+    const cells = timeline.map((period, n) => period.node && holderCell(period, timeline[n + 1]?.since, position));
+    return [make("span", "name", `${lunTitle(name)} · ${fileName(path)}`), withData(make("div", "bar", ...cells), { lane: name })];
   });
   fill(at("lanes"), [...rows, timeAxis(from, to, position)]);
 }
 
-function holderCell({ time, node }, until, position) {
-  const cell = withData(make("span", "", node), { node });
-  cell.style.left = `min(${position(time)}%, 100% - 3px)`;
+function holderCell({ since, node, relay, gone }, until, position) {
+  const text = gone ? `${relay ?? node}: gone` : relay ? `${node} through ${relay}` : node;
+  const classes = [gone && "gone", relay && "relayed", !until && "now"].filter(Boolean).join(" ");
+  const cell = withData(make("span", classes, text), { node });
+  cell.style.left = `min(${position(since)}%, 100% - 3px)`;
   cell.style.right = `${until ? 100 - position(until) : 0}%`;
-  cell.style.background = colour(node);
-  cell.title = `${node}, ${clock(time)} to ${until ? clock(until) : "now"}`;
+  cell.style.setProperty("--node", colour(node));
+  cell.title = `${text}, ${clock(since)} to ${until ? clock(until) : "now"}`;
   return cell;
 }
 
