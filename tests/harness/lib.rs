@@ -6,7 +6,6 @@
 pub mod agents;
 pub mod ceph;
 pub mod chain;
-pub mod chromium;
 pub mod content;
 pub mod counting_disk;
 pub mod crash;

@@ -22,7 +22,7 @@ fn confirm(browser: &mut Browser) {
 }
 
 #[test]
-fn administrator_adds_a_lun() {
+pub(crate) fn administrator_adds_a_lun() {
     let Some((served, mut browser)) = start() else { return };
     open(&mut browser, &served, TOKEN, PHONE);
     browser.click("[data-control=add]");
@@ -47,6 +47,7 @@ fn administrator_grows_a_lun_only_after_confirming() {
     let Some((served, mut browser)) = start() else { return };
     open(&mut browser, &served, TOKEN, DESKTOP);
     let grow = format!("{} [data-control=grow]", row(0));
+    browser.click(&format!("{} summary", row(0)));
     browser.click(&grow);
     browser.set("[name=size]", "8");
     browser.click("#cancel");
@@ -56,18 +57,36 @@ fn administrator_grows_a_lun_only_after_confirming() {
     confirm(&mut browser);
     browser.wait_for_text(&row(0), "3 GiB");
     assert_eq!(luns(&served)[0]["size"], 3 * GIB);
-    assert!(!browser.text(&row(2)).contains("Grow"), "the LUN is read-only");
+    served.ctl(&format!("lun grow 1 {}M", 200 * 1024 + 1));
+    browser.wait_for_text(&row(1), "200.001 GiB");
     assert!(browser.complaints.is_empty(), "{:?}", browser.complaints);
+
+    browser.click(&grow);
+    browser.set("[name=size]", "2");
+    browser.click("#confirm");
+    browser.wait_for_text("#problem", "can only grow");
+    assert!(!browser.text("#problem").contains('`'));
     served.target.stop();
 }
 
 #[test]
-fn administrator_creates_a_snapshot_and_reverts_to_it() {
-    let Some((served, mut browser)) = start() else { return };
+pub(crate) fn revert_names_every_target_and_host_that_it_affects() {
+    const OTHER: &str = "iqn.2026-11.org.example:other";
+    const APART: &str = "iqn.2026-11.org.example:apart";
+    let shared = target(OTHER, &format!("{{ same_as = \"{IQN}/1\" }}"));
+    let apart = target(APART, r#"{ path = "apart.vhdx", size = "1G" }"#);
+    let Some((served, mut browser)) = start_with(&[target(IQN, LUNS), shared, apart].concat()) else {
+        return;
+    };
     let mut peer = login(&served, "host", "a");
+    let others = [(OTHER, "reader"), (APART, "stranger")].map(|(target, host)| {
+        let name = format!("iqn.2026-11.org.example:{host}");
+        Peer::login_with(served.target.portal(), target, 1, &[("InitiatorName", &name)]).unwrap()
+    });
     assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, GOOD);
     open(&mut browser, &served, TOKEN, DESKTOP);
-    browser.click("[data-control=snapshot]");
+    let own = |control| format!("[data-target='{IQN}'] [data-control={control}]");
+    browser.click(&own("snapshot"));
     browser.set("[name=name]", "before");
     assert_eq!(snapshots(&served), 0);
     confirm(&mut browser);
@@ -75,46 +94,120 @@ fn administrator_creates_a_snapshot_and_reverts_to_it() {
 
     assert!(peer.is_ready(0));
     assert_eq!(peer.write_blocks(0, 0, &[2; 512], 512).status, GOOD);
-    browser.click("[data-control=revert]");
+    for (is_reserved, cause) in [(false, "still logged in"), (true, "an initiator has it reserved")] {
+        if is_reserved {
+            reserve(&mut peer, 0, 0xa);
+        }
+        browser.click(&own("revert"));
+        browser.wait_for_text("#overrides", "Revert although");
+        assert_eq!(
+            browser.each("#effect p", "innerText").as_array().unwrap()[1..],
+            ["Targets: cluster, other", "Logged-in hosts: a, reader"]
+        );
+        browser.click("#confirm");
+        browser.wait_for_text("#problem", cause);
+        assert!(!browser.text("#dialog").contains("--") && !browser.text("#dialog").contains('`'));
+        assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [if is_reserved { 1 } else { 2 }; 512]);
+        check_layout(&mut browser, "revert", DESKTOP);
+        browser.click("[name=force]");
+        confirm(&mut browser);
+        assert!(peer.is_ready(0));
+        assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [1; 512]);
+    }
+    browser.wait_for_text("#events", "2 LUNs: reverted to snapshot before");
+    drop((peer, others));
+    served.target.stop();
+}
+
+#[test]
+pub(crate) fn administrator_converts_renames_and_deletes_a_lun() {
+    let Some((served, mut browser)) = start() else { return };
+    served.ctl("snapshot create base");
+    let mut peer = login(&served, "host", "a");
+    assert_eq!(peer.write_blocks(0, 0, &[1; 512], 512).status, GOOD);
+    open(&mut browser, &served, TOKEN, PHONE);
+    let own = |control| format!("{} [data-control={control}]", row(0));
+    browser.click(&format!("{} summary", row(0)));
+    browser.click(&own("convert"));
+    browser.set("[name=path]", &served.folder.name("flat.raw"));
+    browser.click("#confirm");
+    browser.wait_for_text("#problem", "it has the snapshot base");
+    browser.click("[name=leave_snapshots]");
+    confirm(&mut browser);
+    browser.wait_for_text(&row(0), "flat.raw · 1 GiB");
+    browser.wait_for_text("#luns", "Cannot create snapshot: LUN 0 is a raw image");
+
+    browser.click(&own("rename"));
+    browser.set("[name=path]", &served.folder.name("<i>.raw"));
+    confirm(&mut browser);
+    browser.wait_for_text(&row(0), "<i>.raw · 1 GiB");
+    assert!(peer.is_ready(0));
+    assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [1; 512]);
+    check_layout(&mut browser, "controls-phone", PHONE);
+
+    browser.click(&own("delete"));
+    browser.wait_for_text("#effect", "Logged-in host: a");
     browser.click("#confirm");
     browser.wait_for_text("#problem", "still logged in");
-    assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [2; 512]);
+    assert!(served.folder.file("<i>.raw").exists());
     browser.click("[name=force]");
     confirm(&mut browser);
-    assert!(peer.is_ready(0));
-    assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [1; 512]);
-
-    assert_eq!(peer.write_blocks(0, 0, &[2; 512], 512).status, GOOD);
-    assert_eq!(peer.reserve_out(0, 0, 0, 0xa, 0), GOOD);
-    assert_eq!(peer.reserve_out(0, 1, 0xa, 0, 0), GOOD);
-    browser.wait_for_text(&row(0), "held by a");
-    browser.click("[data-control=revert]");
-    browser.wait_for_text("#dialog", "Revert although LUN 0 is held by a");
-    browser.click("#confirm");
-    browser.wait_for_text("#problem", "--force");
-    check_layout(&mut browser, "revert", DESKTOP);
-    assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [2; 512]);
-
-    browser.click("[name=force]");
-    confirm(&mut browser);
-    browser.wait_for_text("#events", "LUN 0: reverted to snapshot before");
-    assert!(peer.is_ready(0));
-    assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [1; 512]);
+    browser.wait("document.querySelectorAll('[data-lun]').length == 2");
+    assert!(!served.folder.file("<i>.raw").exists());
     drop(peer);
     served.target.stop();
+}
+
+#[test]
+fn page_offers_exactly_what_the_server_accepts() {
+    let disks = ["a.vhdx", "b.vhd", "c.raw", "d.raw", "shared.vhdx", "golden.vhdx"];
+    let luns = disks.map(|path| format!("{{ path = \"{path}\", size = \"4M\" }},")).concat();
+    let luns = luns + r#"{ path = "tools.raw", size = "4M", read_only = true }"#;
+    let other = target("iqn.2026-11.org.example:other", &format!("{{ same_as = \"{IQN}/4\" }}"));
+    let Some((served, mut browser)) = start_with(&(target(IQN, &luns) + &other)) else { return };
+    served.ctl(&format!("lun convert {IQN}/3 {}", served.folder.name("d.qcow2")));
+    served.ctl(&format!("lun clone {IQN}/5 --target {IQN} {}", served.folder.name("clone.vhdx")));
+    open(&mut browser, &served, TOKEN, DESKTOP);
+    browser.click(&format!("[data-fold='{IQN}']"));
+    browser.click(&format!("{} summary", row(6)));
+    browser.wait_for_text(&row(6), "Cannot grow or delete: it is read-only.");
+    let offers =
+        (0..8).map(|number| browser.each(&format!("{} [data-control]", row(number)), "dataset.control"));
+    for (number, offered) in Vec::from_iter(offers).iter().enumerate() {
+        let lun = format!("{IQN}/{number}");
+        let path = luns_path(&served, number);
+        let renamed = path.with_file_name(format!("renamed-{}", path.file_name().unwrap().display()));
+        let converted = served.folder.file(&format!("converted-{number}.raw"));
+        for (action, request) in [
+            ("grow", json!({"lun": lun, "size": 8 << 20})),
+            ("delete", json!({"lun": lun, "dry_run": true})),
+            ("rename", json!({"lun": lun, "path": renamed})),
+            ("convert", json!({"lun": lun, "path": converted, "leave_snapshots": true})),
+        ] {
+            let door = Door::Web(served.target.web(), Some(TOKEN));
+            let reply = door.ask("POST", &format!("/v1/luns/{action}"), Some(&request.to_string()));
+            let is_offered = offered.as_array().unwrap().contains(&action.into());
+            assert_eq!(reply.status == 200, is_offered, "{action} {}: {}", path.display(), reply.body);
+        }
+    }
+    served.target.stop();
+}
+
+fn luns_path(served: &Served, number: usize) -> std::path::PathBuf {
+    luns(served)[number]["path"].as_str().unwrap().into()
 }
 
 #[test]
 fn read_only_token_shows_no_controls() {
     let Some((served, mut browser)) = start() else { return };
     served.ctl("snapshot create base");
-    for (token, controls) in
-        [(TOKEN, json!(["add", "grow", "grow", "snapshot", "revert"])), (READ_TOKEN, json!([]))]
-    {
+    for (token, has_controls) in [(TOKEN, true), (READ_TOKEN, false)] {
         open(&mut browser, &served, token, DESKTOP);
-        let rounds = browser.value("Number(document.body.dataset.rounds)");
-        browser.wait(&format!("document.body.dataset.rounds > {rounds}"));
-        assert_eq!(browser.each("main button", "dataset.control"), controls);
+        browser.wait_for_text("#luns", "snapshot base");
+        assert_eq!(
+            browser.value("document.querySelector('[data-control], [data-refusal]') !== null"),
+            has_controls
+        );
     }
     served.target.stop();
 }
@@ -141,7 +234,7 @@ fn another_site_cannot_use_the_controls_of_a_logged_in_browser() {
         let request =
             format!("fetch('{origin}/v1/snapshots', {{ method: 'POST', body: '{{}}', {options} }})");
         browser
-            .value(&format!("window.done = false; {request}.catch(() => {{}}).then(() => done = true); 0"));
+            .value(&format!("window.done = false, {request}.catch(() => {{}}).then(() => done = true), 0"));
         browser.wait("done");
     };
     let with_token = format!("headers: {{ Authorization: 'Bearer {TOKEN}' }}");
@@ -156,7 +249,7 @@ fn another_site_cannot_use_the_controls_of_a_logged_in_browser() {
     browser.value(&format!(
         "document.body.append(Object.assign(document.createElement('iframe'), {{ src: '{origin}' }}))"
     ));
-    lunkeep_tests::process::wait_until("the frame is refused", || {
+    wait_until("the frame is refused", || {
         browser.value("0");
         browser.complaints.iter().any(|complaint| complaint.contains("frame-ancestors"))
     });

@@ -2,19 +2,29 @@
 //!
 //! With `LUNKEEP_PICTURES` set to a directory, the tests save their screenshots there.
 
+mod browser;
+mod cluster;
 mod controls;
 mod failover;
+mod firefox;
+mod large;
 mod outages;
 mod overview;
+mod random;
+mod tokens;
 
-use lunkeep_tests::chromium::{self, Browser};
+use std::cell::Cell;
+
 use lunkeep_tests::http::Door;
+use lunkeep_tests::process::wait_until;
 use lunkeep_tests::programs;
 use lunkeep_tests::report::skip;
 use lunkeep_tests::served::Served;
-use lunkeep_tests::target::{Folder, Programs};
+use lunkeep_tests::target::{Folder, Programs, Target};
 use lunkeep_tests::wire::Peer;
 use serde_json::{Value, json};
+
+use self::browser::{Browser, Engine};
 
 const PROGRAMS: Programs = programs!();
 const TOKEN: &str = "a+token/for+tests+only==";
@@ -24,41 +34,60 @@ const GOOD: u8 = 0;
 const DESKTOP: (u32, u32) = (1280, 900);
 const PHONE: (u32, u32) = (390, 844);
 
-fn config(web_port: u16) -> String {
-    format!(
-        r#"state = "state"
-web = {{ listen = "127.0.0.1:{web_port}", token_file = "token", read_token_file = "read-token" }}
-portal = [{{ listen = "127.0.0.1:0" }}]
-[[target]]
-name = "{IQN}"
-lun = [
-  {{ path = "quorum.vhdx", size = "1G" }},
-  {{ path = "data.vhdx", size = "200G" }},
-  {{ path = "tools.raw", size = "4M", read_only = true }},
-]"#
-    )
+const LUNS: &str = r#"
+  { path = "quorum.vhdx", size = "1G" },
+  { path = "data.vhdx", size = "200G" },
+  { path = "tools.raw", size = "4M", read_only = true },"#;
+
+thread_local! {
+    static ENGINE: Cell<Engine> = const { Cell::new(Engine::Chromium) };
 }
 
-/// Starts a server and a browser, or skips the test.
+/// Starts a server with three LUNs and a browser, or skips the test.
 fn start() -> Option<(Served, Browser)> {
-    let Some(program) = chromium::program() else {
-        skip("the status page in a browser", "there is no chromium");
+    start_with(&target(IQN, LUNS))
+}
+
+fn target(name: &str, luns: &str) -> String {
+    format!("[[target]]\nname = \"{name}\"\nlun = [{luns}\n]\n")
+}
+
+fn start_with(targets: &str) -> Option<(Served, Browser)> {
+    let folder = Folder::new();
+    let Some(browser) = Browser::start(ENGINE.get(), &folder.file("profile")) else {
+        skip("the status page in a browser", &format!("there is no {:?}", ENGINE.get()));
         return None;
     };
-    let folder = Folder::new();
     folder.write("token", TOKEN);
     folder.write("read-token", READ_TOKEN);
-    let browser = Browser::start(program, &folder.file("profile"));
-    Some((Served::configured(PROGRAMS, folder, &config(0)), browser))
+    let config = format!(
+        r#"state = "state"
+faults = true
+web = {{ listen = "127.0.0.1:0", token_file = "token", read_token_file = "read-token" }}
+portal = [{{ listen = "127.0.0.1:0" }}]
+{targets}"#
+    );
+    Some((Served::configured(PROGRAMS, folder, &config), browser))
 }
 
-/// Opens the page, and waits until it shows the LUNs and their space.
+/// Ends the server with `end`, and starts it again on the same ports.
+fn restart(served: Served, end: impl FnOnce(Target)) -> Served {
+    let Served { folder, target, .. } = served;
+    let mut config = std::fs::read_to_string(folder.file("lab.toml")).unwrap();
+    for address in [target.web(), target.portal()] {
+        config = config.replacen("127.0.0.1:0", &address.to_string(), 1);
+    }
+    end(target);
+    Served::configured(PROGRAMS, folder, &config)
+}
+
+/// Opens the page, and waits until it shows the LUNs, their space and their snapshots.
 fn open(browser: &mut Browser, served: &Served, token: &str, size: (u32, u32)) {
     browser.open("about:blank", size, "light");
     browser.wait("location.href == 'about:blank'");
     let scheme = if size == PHONE { "dark" } else { "light" };
     browser.open(&format!("http://{}/#token={token}", served.target.web()), size, scheme);
-    browser.wait("document.body.dataset.rounds >= 1 && document.querySelector('[data-usage]')");
+    browser.wait("document.body.dataset.rounds >= 1 && known.snapshots");
 }
 
 fn login(served: &Served, node: &str, alias: &str) -> Peer {
@@ -73,6 +102,23 @@ fn ask(served: &Served, path: &str) -> Value {
     Door::Web(served.target.web(), Some(TOKEN)).ask("GET", path, None).json()
 }
 
+/// What `ctl` prints for a command of one word.
+fn ctl_text(served: &Served, command: &str) -> String {
+    PROGRAMS.target(["ctl", "--socket", served.target.socket(), command]).expect_success()
+}
+
+/// Registers `key` on a LUN, so that it survives a restart, and reserves the LUN.
+fn reserve(peer: &mut Peer, lun: u8, key: u64) {
+    assert_eq!(peer.reserve_out(lun, 0, 0, key, 1), GOOD);
+    assert_eq!(peer.reserve_out(lun, 1, key, 0, 0), GOOD);
+}
+
+/// The label of each period in a LUN's lane.
+fn lane(browser: &mut Browser, number: u16) -> Vec<String> {
+    serde_json::from_value(browser.each(&format!("[data-lane='{IQN}/{number}'] span"), "textContent"))
+        .unwrap()
+}
+
 /// The selector of a LUN's row.
 fn row(number: u16) -> String {
     format!("[data-lun='{IQN}/{number}']")
@@ -80,7 +126,11 @@ fn row(number: u16) -> String {
 
 /// Checks that the page fits the window's width, and saves a screenshot if that is asked for.
 fn check_layout(browser: &mut Browser, name: &str, (width, _): (u32, u32)) {
-    assert_eq!(browser.value("document.documentElement.scrollWidth"), width, "{name} overflows");
+    assert!(
+        browser.value("document.documentElement.scrollWidth").as_u64() <= Some(width.into()),
+        "{name} overflows"
+    );
+    let name = if ENGINE.get() == Engine::Firefox { format!("{name}-firefox") } else { name.into() };
     if let Some(folder) = std::env::var_os("LUNKEEP_PICTURES") {
         std::fs::write(std::path::Path::new(&folder).join(format!("{name}.png")), browser.picture()).unwrap();
     }
