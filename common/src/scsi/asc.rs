@@ -1,4 +1,4 @@
-//! The additional sense codes that Lunkeep sends or recognises (SPC-4 table D.2).
+//! Additional sense codes (SPC-4 table D.2): constants for those that Lunkeep sends or recognises, and names for the rest.
 
 /// An additional sense code and its qualifier. In the notation `05/24/00`, the first number is the sense key,
 /// which is not part of this type.
@@ -44,6 +44,7 @@ codes! {
     TARGET_PORT_IN_STANDBY_STATE = 0x04, 0x0b, "LOGICAL UNIT NOT ACCESSIBLE, TARGET PORT IN STANDBY STATE", "SPC-4 §5.15.2.5";
     TARGET_PORT_IN_UNAVAILABLE_STATE = 0x04, 0x0c, "LOGICAL UNIT NOT ACCESSIBLE, TARGET PORT IN UNAVAILABLE STATE", "SPC-4 §5.15.2.6";
     SANITIZE_IN_PROGRESS = 0x04, 0x1b, "LOGICAL UNIT NOT READY, SANITIZE IN PROGRESS", "SBC-3 §4.11.2";
+    COMMUNICATION_FAILURE = 0x08, 0x00, "LOGICAL UNIT COMMUNICATION FAILURE", "SPC-4 table D.2";
     UNREACHABLE_COPY_TARGET = 0x08, 0x04, "UNREACHABLE COPY TARGET", "SPC-4 §6.4.3.5";
     WRITE_ERROR = 0x0c, 0x00, "WRITE ERROR", "SBC-3 §4.18.1";
     WRITE_ERROR_UNEXPECTED_UNSOLICITED_DATA = 0x0c, 0x0c, "WRITE ERROR - UNEXPECTED UNSOLICITED DATA", "RFC 7143 §11.4.7.2";
@@ -93,6 +94,7 @@ codes! {
     CAPACITY_DATA_CHANGED = 0x2a, 0x09, "CAPACITY DATA HAS CHANGED", "SBC-3 §5.16.1";
     TIMESTAMP_CHANGED = 0x2a, 0x10, "TIMESTAMP CHANGED", "SPC-4 §6.46";
     COMMANDS_CLEARED_BY_ANOTHER_INITIATOR = 0x2f, 0x00, "COMMANDS CLEARED BY ANOTHER INITIATOR", "SAM-5 §5.3.3";
+    INCOMPATIBLE_MEDIUM_FORMAT = 0x30, 0x02, "CANNOT READ MEDIUM - INCOMPATIBLE FORMAT", "MMC, READ DVD STRUCTURE";
     MEDIUM_FORMAT_CORRUPTED = 0x31, 0x00, "MEDIUM FORMAT CORRUPTED", "SBC-3 §4.18.1";
     FORMAT_FAILED = 0x31, 0x01, "FORMAT COMMAND FAILED", "SBC-3 §5.3.1";
     SANITIZE_FAILED = 0x31, 0x03, "SANITIZE COMMAND FAILED", "SBC-3 §4.11.4";
@@ -114,20 +116,45 @@ codes! {
     MEDIUM_REMOVAL_PREVENTED = 0x53, 0x02, "MEDIUM REMOVAL PREVENTED", "SBC-3 §5.25";
     INSUFFICIENT_REGISTRATION_RESOURCES = 0x55, 0x04, "INSUFFICIENT REGISTRATION RESOURCES", "SPC-4 §5.13.7";
     INSUFFICIENT_RESOURCES_TO_CREATE_ROD_TOKEN = 0x55, 0x0d, "INSUFFICIENT RESOURCES TO CREATE ROD TOKEN", "SPC-4 §5.16.6.4";
+    ILLEGAL_MODE_FOR_TRACK = 0x64, 0x00, "ILLEGAL MODE FOR THIS TRACK", "MMC, READ CD";
+}
+
+/// Further codes of block devices, CD-ROMs and transports, as lines of `CCQQ NAME`. `CC--` names the category of a code
+/// whose qualifier 00h does not.
+const OTHER_NAMES: &str = include_str!("asc_names.txt");
+
+/// The first code, and the first qualifier, that the standard leaves to vendors.
+const VENDOR_SPECIFIC: u8 = 0x80;
+
+fn other_name(key: &str) -> Option<&'static str> {
+    OTHER_NAMES.lines().find_map(|line| line.strip_prefix(key))
 }
 
 impl Asc {
-    /// The standard's text, or `None` for a code that is not in the table.
+    /// The standard's text, or `None` for a code that is not in the tables.
     #[must_use]
     pub fn text(self) -> Option<&'static str> {
-        TABLE.iter().find(|row| row.asc == self).map(|row| row.text)
+        let own = TABLE.iter().find(|row| row.asc == self).map(|row| row.text);
+        own.or_else(|| other_name(&format!("{:02x}{:02x} ", self.code, self.qualifier)))
+    }
+
+    /// The name that the qualifiers of this code refine.
+    fn category(self) -> Option<&'static str> {
+        other_name(&format!("{:02x}-- ", self.code)).or_else(|| Self { qualifier: 0, ..self }.text())
     }
 }
 
 impl std::fmt::Debug for Asc {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:02x}/{:02x}", self.code, self.qualifier)?;
-        self.text().map_or(Ok(()), |text| write!(f, " {text}"))
+        write!(f, "{:02x}/{:02x} ", self.code, self.qualifier)?;
+        match (self.text(), self.category()) {
+            (Some(text), _) => f.write_str(text),
+            (None, Some(category)) => write!(f, "(of the category {category})"),
+            (None, None) if self.code.max(self.qualifier) >= VENDOR_SPECIFIC => {
+                f.write_str("(vendor-specific)")
+            }
+            (None, None) => f.write_str("(not defined for disks or CD-ROMs)"),
+        }
     }
 }
 
@@ -138,5 +165,28 @@ mod tests {
     #[test]
     fn table_is_sorted_and_unique() {
         assert!(TABLE.windows(2).all(|pair| pair[0].asc < pair[1].asc));
+    }
+
+    #[test]
+    fn each_other_name_is_the_only_one_of_its_code() {
+        for line in OTHER_NAMES.lines().filter(|line| &line[2..4] != "--") {
+            let [code, qualifier] = u16::from_str_radix(&line[..4], 16).unwrap().to_be_bytes();
+            assert_eq!(Asc { code, qualifier }.text(), Some(&line[5..]));
+            assert!(TABLE.iter().all(|row| row.asc != Asc { code, qualifier }), "{line}");
+        }
+    }
+
+    #[test]
+    fn every_code_is_shown_with_words() {
+        for (code, qualifier, shown) in [
+            (0x08, 0x00, "08/00 LOGICAL UNIT COMMUNICATION FAILURE"),
+            (0x55, 0x02, "55/02 INSUFFICIENT RESERVATION RESOURCES"),
+            (0x04, 0x7e, "04/7e (of the category LOGICAL UNIT NOT READY)"),
+            (0x44, 0x80, "44/80 (of the category INTERNAL TARGET FAILURE)"),
+            (0xc1, 0x01, "c1/01 (vendor-specific)"),
+            (0x60, 0x00, "60/00 (not defined for disks or CD-ROMs)"),
+        ] {
+            assert_eq!(format!("{:?}", Asc { code, qualifier }), shown);
+        }
     }
 }
