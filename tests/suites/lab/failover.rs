@@ -31,6 +31,7 @@ fn reservation_moves_to_active_path_on_lio_alua_change() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
     guest.run(&format!("lio; cd /sys/kernel/config/target/iscsi/{IQN}{TWO_GROUPS}"));
+    guest.run(super::targets::ENABLE_APTPL);
     let (url, socket) = (format!("iscsi://10.30.1.101/{IQN}/0"), lab.folder.name("nbd.sock"));
     let mut pattern = 0;
     for mode in ["exclusive", "shared"] {

@@ -160,7 +160,7 @@ fn mounted_file_system_survives_migration_from_lio() {
         &format!(
             "modprobe -a target_core_mod target_core_file iscsi_target_mod
             mount -t configfs configfs /sys/kernel/config
-            mkdir -p /var/target/pr {jail}
+            mkdir -p {jail}
             mount -t hostfs none {jail}
             python3 - <<'END'
 from rtslib_fb import *

@@ -9,6 +9,9 @@ use lunkeep_tests::report::{full, full_only, table};
 use rustix::process::Signal;
 use serde_json::Value;
 
+/// The step that `claim` advises. LIO as installed lacks this directory, and then fails registrations with APTPL.
+pub(super) const ENABLE_APTPL: &str = "mkdir -p $(cat /sys/kernel/config/target/dbroot)/pr";
+
 const URL: &str = "10.30.1.101/iqn.2003-01.org.linux-iscsi:lio/0";
 
 #[test]
@@ -46,6 +49,14 @@ fn discovery_and_io_work_against_lio() {
     assert_eq!(sum.split_whitespace().next(), there.split_whitespace().next());
     assert!(!lab.initiator(["pr", "keys", &url]).contains("0x"));
     guest.run("! dmesg | grep -E 'iSCSI Login timeout|Unable to|BUG|WARNING'");
+    let claim = || run(lab.initiator_command().args(["claim", &url, "--", "echo", "command ran"]), TIMEOUT);
+    let refused = claim();
+    assert!(!refused.success() && refused.stdout.is_empty(), "{refused}");
+    assert!(refused.stderr.contains("APTPL") && refused.stderr.contains(ENABLE_APTPL), "{refused}");
+    assert!(!lab.initiator(["pr", "keys", &url]).contains("0x"));
+    guest.run(ENABLE_APTPL);
+    assert!(claim().expect_success().contains("command ran"));
+    lab.initiator(["claim", &url, "--release"]);
     if full() {
         run_conformance(&lab, &url);
     }
@@ -66,6 +77,7 @@ fn lio_matches_interop_table() {
     let Some(lab) = Lab::new(lunkeep_tests::programs!(), 1) else { return };
     let mut guest = lab.boot(1);
     guest.run("lio");
+    guest.run(ENABLE_APTPL);
     // The guest is reachable only from the lab's network, so rerun this test there.
     let mut command = lab.command(std::env::current_exe().unwrap());
     command.args(["--exact", "targets::lio_matches_interop_table", "--nocapture"]);
@@ -85,6 +97,7 @@ fn standby_takes_over_lio_lun_only_after_owner_fails() {
     // Use 4096-byte blocks, to check that a standby node does not assume 512. The standby cannot query the
     // block size, because LIO hides the capacity of a LUN that another node has claimed.
     guest.run(r#"sed '\|disk/enable|a echo 4096 >core/fileio_0/disk/attrib/block_size' "$(command -v lio)" >/run/lio && bash /run/lio"#);
+    guest.run(ENABLE_APTPL);
     let url = format!("iscsi://{URL}");
     assert!(lab.initiator(["info", &url]).contains("4096"));
     let start = |node: &str| {

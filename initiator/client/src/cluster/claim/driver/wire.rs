@@ -14,6 +14,11 @@ use crate::iscsi::commands::{
 const NO_ROOM: &str = "the target has no room for another registration. If the nodes that share the LUN are certainly \
     dead, run `claim --force` with the state directory of a node that is still registered to clear all registrations";
 
+/// LIO gives this error if it cannot write its file for APTPL (`core_scsi3_update_and_write_aptpl`). It has made the
+/// registration nevertheless, which the failed attempt removes. Without APTPL, a restart would lift the fence.
+const NO_APTPL: &str = "The target probably cannot store its reservations (APTPL). If it is Linux's LIO, run \
+    `mkdir -p $(cat /sys/kernel/config/target/dbroot)/pr` on its host";
+
 /// Where the claim record is.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordPlace {
@@ -165,7 +170,10 @@ pub fn refusal(command: &Command, error: &CommandError) -> Answer {
     Answer::Failed(match error {
         CommandError::Status { status, sense, .. } => {
             let why = sense.as_ref().map_or_else(String::new, |sense| format!(": {sense}"));
-            format!("{name} ended with {status:?}{why}")
+            let is_unsaved = matches!(command, Command::RegisterAndIgnore { .. })
+                && sense.as_ref().is_some_and(|sense| sense.asc == Asc::COMMUNICATION_FAILURE);
+            let advice = if is_unsaved { format!(". {NO_APTPL}") } else { String::new() };
+            format!("{name} ended with {status:?}{why}{advice}")
         }
         other => other.to_string(),
     })
