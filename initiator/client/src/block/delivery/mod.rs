@@ -505,9 +505,9 @@ impl RetryQueue {
             let made = match &flight.piece {
                 Piece::CompareAndWrite { lba, expected, .. } if flight.reads_back => {
                     let blocks = u32::try_from(expected.len()).unwrap_or(u32::MAX) / block_len.max(1);
-                    Piece::Read { lba: *lba, blocks }.request(block_len)
+                    Piece::Read { lba: *lba, blocks }.request(&self.shape)
                 }
-                piece => piece.request(block_len),
+                piece => piece.request(&self.shape),
             };
             let request = match made {
                 Ok(request) => request,

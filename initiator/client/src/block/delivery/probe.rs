@@ -37,14 +37,17 @@ use crate::limits::{CHUNK_LEN, TRIES_MAX, UNIT_ATTENTIONS_MAX, WRITE_SAME_LEN_MA
 /// Base delay between retries while the device is busy or becoming ready.
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// PERIPHERAL DEVICE TYPE of a CD-ROM drive, which is used as a read-only disk.
+const CD_ROM: u8 = 0x05;
+
 /// Why a device cannot be used.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProbeError {
     /// A command that every disk must support has failed.
     #[error("{0}")]
     Command(#[from] CommandError),
-    /// No logical unit exists at this LUN, or the logical unit is not a disk.
-    #[error("{}: peripheral device type {kind:#04x}", if *kind == 0x1f { "no such LUN" } else { "not a disk" })]
+    /// No logical unit exists at this LUN, or the logical unit is neither a disk nor a CD-ROM drive.
+    #[error("{}: peripheral device type {kind:#04x}", if *kind == 0x1f { "no such LUN" } else { "not a disk or CD-ROM" })]
     NotADisk {
         /// PERIPHERAL DEVICE TYPE; 1Fh for no logical unit.
         kind: u8,
@@ -137,6 +140,7 @@ struct Found {
     blocks: u64,
     block_len: u32,
     physical_exponent: u8,
+    is_cd: bool,
     read_only: bool,
     force_unit_access: bool,
     write_through: bool,
@@ -320,7 +324,8 @@ impl Probe {
             ProbeCommand::Inquiry => {
                 let inquiry: StandardInquiry = Inquiry.finish(completion)?;
                 let kind = inquiry.peripheral.device_type();
-                if kind != 0 {
+                found.is_cd = kind == CD_ROM;
+                if kind != 0 && !found.is_cd {
                     return Err(ProbeError::NotADisk { kind });
                 }
             }
@@ -365,11 +370,11 @@ impl Probe {
             block_len: found.block_len,
             physical_block_len: found.block_len << found.physical_exponent.min(8),
             transfer_len_max: u64::from(blocks_max) * block,
-            read_only: found.read_only,
+            read_only: found.read_only || found.is_cd,
             unmap: found.unmap && limits.max_unmap_blocks > 0 && limits.max_unmap_descriptors > 0,
             unmapped_reads_zero: found.reads_zero,
             compare_and_write_len_max: u32::from(limits.max_compare_and_write) * found.block_len,
-            volatile_cache: !found.write_through,
+            volatile_cache: !found.write_through && !found.is_cd,
             identity: found.identity.clone(),
         };
         Shape {
@@ -380,6 +385,7 @@ impl Probe {
             write_same_unmap: found.write_same && found.reads_zero,
             write_same_blocks_max: limit(write_same, WRITE_SAME_LEN_MAX).max(1),
             force_unit_access: found.force_unit_access,
+            is_cd: found.is_cd,
             geometry,
         }
     }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use lunkeep_common::claim_format::Layout;
 use lunkeep_common::scsi::Cdb;
-use lunkeep_common::scsi::cdb::{CompareAndWrite, Form, WriteSame};
+use lunkeep_common::scsi::cdb::{self, CompareAndWrite, Form, WriteSame};
 use lunkeep_common::scsi::unmap::{self, UnmapDescriptor};
 
 use crate::block::io::{Cause, Geometry, Io};
@@ -31,6 +31,8 @@ pub struct Shape {
     pub write_same_blocks_max: u32,
     /// The device supports FUA (DPOFUA). Otherwise durable writes are followed by SYNCHRONIZE CACHE.
     pub force_unit_access: bool,
+    /// The device is a CD-ROM drive, which has no READ(16).
+    pub is_cd: bool,
 }
 
 /// One SCSI command of a block request. A large request is split into several pieces.
@@ -51,8 +53,15 @@ impl Piece {
     ///
     /// # Errors
     /// Fails if a value does not fit its CDB field.
-    pub(super) fn request(&self, block_len: u32) -> Result<Request, CommandError> {
+    pub(super) fn request(&self, shape: &Shape) -> Result<Request, CommandError> {
+        let block_len = shape.geometry.block_len;
         match self {
+            &Self::Read { lba, blocks } if shape.is_cd => {
+                let form = Form::Ten;
+                let fields =
+                    cdb::Transfer { form, lba, blocks, disable_page_out: false, force_unit_access: false };
+                Ok(Request::new(Cdb::Read(fields).encode()?, Transfer::In(blocks.saturating_mul(block_len))))
+            }
             Self::Read { lba, blocks } => {
                 Read { lba: *lba, blocks: *blocks, block_len, force_unit_access: false }.request()
             }

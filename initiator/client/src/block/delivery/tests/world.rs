@@ -150,6 +150,7 @@ pub(super) fn shape() -> Shape {
         write_same_unmap: true,
         write_same_blocks_max: 2,
         force_unit_access: true,
+        is_cd: false,
     }
 }
 
