@@ -142,21 +142,18 @@ impl Setup {
         }
     }
 
-    /// Reports conflicts between LUNs: an image that is served twice by one target or with differing
+    /// Reports conflicts between LUNs: an image that is served with differing
     /// settings, and different images with the same SCSI identifier.
     pub(super) fn check(&self, report: &mut Report) {
         let (mut images, mut identifiers) = (BTreeMap::new(), BTreeMap::new());
         for target in &self.targets {
             for (number, lun) in &target.luns {
                 let (place, path) = (format!("LUN {}/{number}", target.name), lun.path.display());
-                match images.insert(ImageKey::of(&lun.path), (place.clone(), &target.name, lun)) {
-                    Some((_, _, other)) if other != lun && other.may_share_image() && lun.may_share_image() => {
+                match images.insert(ImageKey::of(&lun.path), (place.clone(), lun)) {
+                    Some((_, other)) if other != lun && other.may_share_image() && lun.may_share_image() => {
                         check_identifiers(&mut identifiers, lun, &place, report);
                     }
-                    Some((first, name, _)) if *name == target.name => {
-                        report.problem(place, format_args!("{first} of the same target serves {path} too; remove one"));
-                    }
-                    Some((first, _, other)) if other != lun => report.problem(
+                    Some((first, other)) if other != lun => report.problem(
                         place,
                         format_args!(
                             "{first} serves {path} with another identity or other options. Remove one, and add it \

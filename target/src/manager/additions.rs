@@ -14,6 +14,7 @@ use super::requests::{free_number, lun_settings};
 use super::save::Saving;
 use super::state::Manager;
 use super::temporary::{Part, source_of};
+use crate::device::Properties;
 use crate::server::config::{PortalGroups, ReservationConfig, UnitConfig};
 use crate::settings::lun::LunSettings;
 use crate::settings::model::ServeSpec;
@@ -23,6 +24,9 @@ use crate::topology::target::LunConfig;
 use crate::volume::lun::PreparedLun;
 use crate::volume::open::PendingLun;
 use crate::volume::open::duplicates::refuse_duplicate_identity;
+
+/// The folder in `tgtd`'s state directory whose files stand in for the media of drives that were made empty.
+pub(crate) const EMPTY_DRIVES: &str = "empty";
 
 impl Manager {
     pub(crate) async fn add_lun(
@@ -161,8 +165,9 @@ impl Manager {
             self.inventory.targets().get(target).map(|own| own.portal_groups.clone()).unwrap_or_default();
         let adding = async {
             self.keep_ports(target, &groups, new.values())?;
-            new.iter().for_each(|(number, lun)| drop(lun.keep_number(target, *number)));
             let mut luns = self.inventory.luns_of(target);
+            let firsts = new.iter().filter(|(_, lun)| !luns.values().any(|other| Arc::ptr_eq(other, lun)));
+            firsts.for_each(|(number, lun)| drop(lun.keep_number(target, *number)));
             luns.extend(new.clone());
             known::learn_disks(&self.server, &self.configuration.active(), target, &luns).await;
             self.history.record_export(target, &self.inventory.access(Some(target))?, luns).await?;
@@ -253,9 +258,13 @@ impl Manager {
     /// file as a different disk.
     fn lun_config(&self, lun: &PreparedLun, number: u16) -> LunConfig {
         let config = lun.config(number);
-        if self.fallback_state.is_none() {
-            return config;
+        let Some(tgtd_state) = &self.fallback_state else { return config };
+        // A second wrapper would be a second logical unit, with a fence of its own.
+        if let Some(unit) = self.server.config_of(&config.unit.disk) {
+            return LunConfig { unit, ..config };
         }
+        let starts_empty = lun.path.starts_with(tgtd_state.join(EMPTY_DRIVES));
+        let properties = Some(Properties { starts_empty, ..lun.properties() });
         let UnitConfig { device, disk, reservations, parameters } = &*config.unit;
         let store = Arc::new(MediumState {
             store: reservations.store.clone(),
@@ -268,7 +277,7 @@ impl Manager {
             reservations,
             parameters: parameters.clone(),
         };
-        LunConfig { unit: Arc::new(unit), ..config }
+        LunConfig { number, unit: Arc::new(unit), properties }
     }
 
     /// Checks that `opened` shares no identifier with a LUN that is now served.

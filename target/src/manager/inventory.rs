@@ -97,6 +97,7 @@ pub(crate) struct DiskId {
     pub(super) block: Option<u32>,
     /// Another process has overwritten a file of the disk, so opening it again gives another disk.
     pub(super) is_overwritten: bool,
+    pub(super) is_read_only: bool,
 }
 
 impl DiskId {
@@ -111,6 +112,7 @@ impl DiskId {
             medium: lun.disk.medium_id(),
             block: (file.is_some() || is_remote(&lun.path)).then(|| lun.logical_block()),
             is_overwritten: false,
+            is_read_only: image.spec.read_only,
         }
     }
 
@@ -119,8 +121,11 @@ impl DiskId {
         if self.naa.is_none() {
             return self.path == other.path;
         }
-        let same_blocks = self.block.zip(other.block).is_none_or(|(own, other)| own == other);
-        self.naa == other.naa && self.may_share_file(other) && same_blocks
+        self.naa == other.naa && self.may_share_file(other) && self.has_blocks_of(other)
+    }
+
+    pub(super) fn has_blocks_of(&self, other: &Self) -> bool {
+        self.block.zip(other.block).is_none_or(|(own, other)| own == other)
     }
 
     pub(super) fn name(&self) -> Cow<'_, str> {

@@ -56,6 +56,8 @@ impl Predecessor {
     /// Whether the number may lead to `new`.
     fn allows(&self, new: &DiskId) -> bool {
         match self {
+            // No stray write can harm a read-only disk, but other blocks would be misread.
+            Self::Session { disk, .. } if new.is_read_only && disk.has_blocks_of(new) => true,
             // A disk that the session already has is no reason to refuse a change, least of all a revocation.
             Self::Session { disk, present, .. } => present.iter().chain([disk]).any(|old| old.is(new)),
             Self::Gateways(old) => old.is(new.naa, new.block),
@@ -299,7 +301,8 @@ impl Numbers {
                 None => LunFolder::peek(&config.state, &path, Mode::ReadOnly).ok().flatten().map(|id| id.naa),
             };
             let block = config.image(address).map(|it| it.device_type.logical_block().or(it.block_size))?;
-            Some((address.number, DiskId { file: file_at(&path), path, naa, block, ..DiskId::default() }))
+            let (file, is_read_only) = (file_at(&path), config.image(address)?.read_only);
+            Some((address.number, DiskId { file, path, naa, block, is_read_only, ..DiskId::default() }))
         };
         let of_target = |(name, spec): (&IscsiName, &TargetSpec)| {
             let address = |number: &u16| LunAddress { target: name.clone(), number: *number };

@@ -51,7 +51,7 @@ impl Manager {
         }
         let opened = match &image {
             Some(image) => self.open_image((target, logins), number, image.clone(), others).await?,
-            None => self.open_same(target, new.same_as.as_deref().unwrap_or_default(), others)?,
+            None => self.open_same(new.same_as.as_deref().unwrap_or_default())?,
         };
         // Fail if a clone was requested but the destination RBD image already existed. The `ctl lun clone`
         // client cannot check this itself.
@@ -80,22 +80,11 @@ impl Manager {
         LunSettings { from: image.from.or_else(|| self.parents.golden_of(lun.image().file.clone())), ..image }
     }
 
-    /// Looks up another target's LUN `same_as`, and checks that `target` may export it too.
-    pub(crate) fn open_same(
-        &self,
-        target: &IscsiName,
-        same_as: &str,
-        others: &BTreeMap<u16, PendingLun>,
-    ) -> Result<PendingLun, ApiError> {
+    /// Looks up the LUN `same_as`, and checks that it can be exported again.
+    pub(crate) fn open_same(&self, same_as: &str) -> Result<PendingLun, ApiError> {
         let named = self.inventory.named(same_as)?;
         if named.lun.is_rbd() {
             return Err(ApiError::conflict(ceph::no_same_as(named.name())));
-        }
-        let taken = self.inventory.luns_of(target).values().any(|lun| Arc::ptr_eq(lun, &named.lun));
-        if taken || others.values().any(|other| Arc::ptr_eq(other.lun(), &named.lun)) {
-            return Err(ApiError::conflict(format!(
-                "target {target} exports {same_as} already: an initiator would see it as two disks"
-            )));
         }
         Ok(PendingLun::Shared(named.lun))
     }

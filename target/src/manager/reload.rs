@@ -620,7 +620,7 @@ impl Manager {
                     .await?
             }
             Some(LunSource::SameAs(origin)) if self.has(origin, config) => {
-                self.open_same(target, &origin.to_string(), &others)?
+                self.open_same(&origin.to_string())?
             }
             _ => {
                 return Err(ApiError::conflict(

@@ -14,7 +14,7 @@ use super::refusal::ApiError;
 use super::state::Manager;
 use super::{health, model};
 use crate::backend::file::{HostFile, ParentFolders};
-use crate::device::MediumChange;
+use crate::device::{DeviceType, MediumChange};
 use crate::image::{Access, BlockFile, Disk, DiskFormat, Format, chain};
 use crate::lun::health::{Block, Health, State};
 use crate::settings::paths::real_name;
@@ -181,7 +181,9 @@ fn plan(
     } else {
         (!has_failed).then_some(Objection::Healthy)
     };
-    if let Some(objection) = objection.filter(|_| !force) {
+    // Nobody has written to the medium of a CD-ROM.
+    let applies = |it: &Objection| spec.device_type != DeviceType::Cd || matches!(it, Objection::Healthy);
+    if let Some(objection) = objection.filter(|it| !force && applies(it)) {
         return Err(ReopenError::NeedsForce(objection));
     }
     admit_medium(lun, &spec, &context)?;

@@ -7,6 +7,7 @@ use lunkeep_common::scsi::Lun as WireLun;
 
 use super::model;
 use super::refusal::ApiError;
+use crate::device::DeviceType;
 use crate::server::config::Redirect;
 use crate::settings::lun::{Kind, LunSettings, block_size};
 use crate::settings::paths::is_remote;
@@ -48,6 +49,9 @@ pub(crate) fn medium_spec(path: &Path, asked: &model::InsertMedium) -> Result<Lu
         read_only: asked.read_only,
         removable: true,
         serial: None,
+        // The drive's type is filled in when the medium is opened.
+        device_type: DeviceType::Disk,
+        allow_in_use: false,
     })
 }
 

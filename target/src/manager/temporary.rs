@@ -178,9 +178,15 @@ pub(super) fn source_of(
             let has_path = |own: &LunAddress| {
                 added(own).map_or(matches!(config.lun(own), Some(LunSource::Image(_))), |it| it.is_some())
             };
-            let origin = inventory.luns().into_iter().find(|(at, it)| Arc::ptr_eq(it, lun) && has_path(at));
-            // Without an origin, name the LUN itself, which no file accepts.
-            return LunSource::SameAs(origin.map_or_else(|| address.clone(), |(origin, _)| origin));
+            let mut exports = inventory.luns();
+            exports.retain(|(_, it)| Arc::ptr_eq(it, lun));
+            let origin = exports.iter().find(|(at, _)| has_path(at)).or(exports.first());
+            let origin = origin.map_or(address, |(origin, _)| origin);
+            // Once the LUN that had the path is removed, the first of the others has it.
+            let inherited = configuration.additions().options_of(lun).filter(|_| origin == address).cloned();
+            // Without options, this names the LUN itself, which no file accepts.
+            let Some(image) = inherited else { return LunSource::SameAs(origin.clone()) };
+            image
         }
     };
     if let Some(updated) = configuration.additions().options_of(lun) {

@@ -89,7 +89,8 @@ impl Manager {
             Err("another medium is loaded")
         } else if new.physical_block.is_some_and(|physical| physical < lun.disk.geometry().logical_block) {
             Err("the physical block size must be at least the logical one")
-        } else if !new.removable && is_ejected() {
+        } else if !new.removable && is_ejected() && self.fallback_state.is_none() {
+            // Only `tgtd` has fixed disks that are offline.
             Err("its medium is ejected")
         } else if changes_access && !lun.folder.is_authoritative() {
             // A LUN that was opened read-only must not become writable. It may be using a stale copy of its

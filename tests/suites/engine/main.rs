@@ -11,6 +11,7 @@ mod copy;
 mod endings;
 mod erase;
 mod hung;
+mod idle;
 mod online;
 mod portals;
 mod reads;
@@ -398,16 +399,6 @@ fn bind_error_names_the_port() {
     let error = server.runtime.block_on(Server::start(second)).unwrap_err();
     assert!(matches!(&error, StartError::Bind { address, .. } if *address == server.portal()), "{error}");
     assert!(error.to_string().contains(&server.portal().to_string()), "{error}");
-}
-
-#[test]
-fn target_cannot_export_same_logical_unit_twice() {
-    let server = serve();
-    let mut twice = config(&server.disks);
-    let unit = twice.targets[0].luns[0].unit.clone();
-    twice.targets[0].luns.push(LunConfig::new(9, unit));
-    let error = server.runtime.block_on(Server::start(twice)).unwrap_err();
-    assert!(matches!(error, StartError::UnitTwice { second: 9, .. }), "{error}");
 }
 
 #[test]

@@ -75,7 +75,7 @@ const CONFIG: &str = "[[portal]]\nlisten = '127.0.0.1:0'\n[[target]]\nname = 'iq
 /// Serves `a.iso` as a read-only disk, with `b.iso` and `c.iso` beside it.
 fn serve() -> Served {
     let folder = Folder::new();
-    for (name, len) in [("a.iso", 8192), ("b.iso", 3 * 2048 + 512), ("c.iso", 10 * 2048)] {
+    for (name, len) in [("a.iso", 8192), ("b.iso", 3 * 2048 + 500), ("c.iso", 10 * 2048)] {
         folder.write(name, vec![name.as_bytes()[0]; len]);
     }
     Served::configured(programs!(), folder, CONFIG)
@@ -102,7 +102,7 @@ fn type_is_added_saved_and_reloaded() {
     assert!(luns[1]["type"] == "cd" && luns[1]["block_size"] == 2048, "{status}");
     assert!(luns[1]["read_only"] == true && luns[1]["removable"] == true, "{status}");
     let mut peer = served.target.login(1);
-    assert_eq!([device(&mut peer, 0), device(&mut peer, 1)], [(0, 16, 512), (5, 3, 2048)]);
+    assert_eq!([device(&mut peer, 0), device(&mut peer, 1)], [(0, 16, 512), (5, 4, 2048)]);
 
     // An initiator that knows the disk would misread the larger blocks.
     served.folder.write("lab.toml", saved.replace("read_only = true", "type = 'cd'\nread_only = false"));
@@ -125,8 +125,12 @@ fn drive_keeps_its_type_through_changes() {
     let refusal = served.refused("lun update 1 ro=false");
     assert!(refusal.contains("always read-only"), "{refusal}");
     served.ctl("lun reopen 1 --force");
+    fs::copy(name("b.iso"), name("newer.iso")).unwrap();
+    fs::rename(name("newer.iso"), name("b.iso")).unwrap();
+    served.ctl("lun reopen 1");
     let mut peer = served.target.login(1);
-    assert_eq!(device(&mut peer, 1), (5, 3, 2048));
+    assert_eq!(device(&mut peer, 1), (5, 4, 2048));
+    assert_eq!(peer.read_blocks(1, 3, 1, 2048).data, [&[b'b'; 500][..], &[0; 1548]].concat());
 
     served.ctl("lun eject 1");
     served.folder.write("tiny.iso", [0; 512]);
@@ -143,10 +147,68 @@ fn drive_keeps_its_type_through_changes() {
 }
 
 #[test]
+fn read_only_medium_needs_no_scan_until_it_becomes_writable() {
+    let served = serve();
+    let name = |name: &str| served.folder.name(name);
+    served.ctl(&format!("lun add {}", name("b.iso,type=cd")));
+    let mut peer = served.target.login(1);
+    for (lun, image) in [(1, "c.iso,type=cd"), (0, "b.iso,ro")] {
+        assert!(peer.is_ready(lun));
+        served.ctl(&format!("lun remove {lun}"));
+        served.ctl(&format!("lun add {} --number {lun}", name(image)));
+        assert!(peer.is_ready(lun));
+    }
+    assert!(peer.is_ready(1));
+    assert_eq!(peer.read_blocks(1, 0, 1, 2048).data, [b'c'; 2048]);
+    assert_eq!(peer.read_blocks(0, 0, 1, 512).data, [b'b'; 512]);
+    served.ctl("lun remove 0");
+    served.ctl(&format!("lun add {} --number 0", name("b.iso")));
+    peer.is_ready(0);
+    assert_eq!(peer.write_blocks(0, 0, &[0; 512], 512).sense_code(), Some((5, 0x25, 0)));
+
+    // A host that returns to another disc is told of it, and reads it.
+    drop(peer);
+    let served = served.restart(|folder| {
+        folder.write("lab.toml", CONFIG.replace("a.iso", "c.iso").replace("read_only = true", "type = 'cd'"));
+    });
+    let mut peer = served.target.login(1);
+    assert!(peer.is_ready(0));
+    assert_eq!(peer.read_blocks(0, 0, 1, 2048).data, [b'c'; 2048]);
+}
+
+#[test]
+fn initiator_copies_a_disc() {
+    let served = serve();
+    served.ctl(&format!("lun add {}", served.folder.name("c.iso,type=cd")));
+    let (url, file, state) = (
+        format!("iscsi://{}/{}/1", served.target.portal(), served.target.iqn()),
+        served.folder.name("copy.iso"),
+        served.folder.name("node"),
+    );
+    let copy = |from, to| {
+        run(
+            std::process::Command::new(programs!().initiator).args(["copy", from, to, "--state", &state]),
+            TIMEOUT,
+        )
+    };
+    copy(&url, &file).expect_success();
+    assert_eq!(fs::read(&file).unwrap(), [b'c'; 10 * 2048]);
+    assert!(!copy(&file, &url).success());
+}
+
+#[test]
 fn unsuitable_images_are_refused() {
     let served = serve();
     served.folder.write("tiny.iso", [0; 512]);
+    for (name, sector, header) in [("mode1.bin", 2352, 16), ("mode2.bin", 2336, 8)] {
+        // This many sectors are also a whole number of blocks.
+        let mut image = vec![0; 128 * sector];
+        image[16 * sector + header..][..6].copy_from_slice(b"\x01CD001");
+        served.folder.write(name, image);
+    }
     for (disk, reason) in [
+        ("mode1.bin,type=cd,format=raw", "raw sectors of 2352 bytes"),
+        ("mode2.bin,type=cd,format=raw", "raw sectors of 2336 bytes"),
         ("tiny.iso,type=cd", "smaller than one CD-ROM block"),
         ("c.iso,type=cd,block=4096", "larger than those of a CD-ROM"),
         ("c.iso,type=tape", "expected disk or cd"),

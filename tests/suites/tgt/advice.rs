@@ -46,7 +46,7 @@ fn lun_number_reuse_is_refused_without_force() {
     rig.disk("other");
     rig.serve("disk");
     let _peer = node(&rig, "a");
-    assert_suggests(&rig, "-m lu -o new -t 1 -l 2 -b disk", "set readonly=1 there first");
+    assert_suggests(&rig, "-m lu -o new -t 1 -l 2 -b disk --params readonly=1", "set readonly=1 there first");
     rig.ok("-m lu -o delete -t 1 -l 1");
     let add = "-m lu -o new -t 1 -l 1 -b other";
     assert_suggests(&rig, add, "--force");

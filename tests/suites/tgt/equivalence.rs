@@ -102,6 +102,20 @@ const CALLS: &str = "\
 -m lu -o update -t 1 -l 3 --params readonly=1
 -m target -o show
 -m lu -o delete -t 1 -l 3
+-m lu -o new -t 1: -l 3, --device-type cd
+? ready 3
+-m lu -o update -t 1 -l 3 --params online=1
+? ready 3
+-m lu -o update -t 1 -l 3 --params path=@two.iso
+? cd 3
+-m lu -o delete -t 1 -l 3
+-m lu -o update -t 1 -l 1 --params online=0
+? ready 1
+-m lu -o update -t 1 -l 1 --params online=1
+? ready 1
+-m target -o new -t 2147483647 -T iqn.last
++ -m lu -o new -t 2147483647 -l 1 -b @shared --bsopts allow-in-use
+-m target -o delete -t 2147483647
 -m portal -o new
 -m portal -o new --param portal=127.0.0.1:PORT
 ? portal
@@ -152,6 +166,8 @@ const CALLS: &str = "\
 -m target -o update -t 17 -n MaxOutstandingUnexpectedPDUs -v 16
 -m target -o update -t 17 -n nop_interval -v 0
 -m target -o update -t 17 -n nop_count -v 0
++ -m target -o update -t 17 -n Strict -v Yes
++ -m target -o update -t 17 -n Strict -v No
 -m target -o update -t 17 -n nothing -v 0
 -m target -o show -t 1
 ? digest
@@ -313,6 +329,13 @@ impl Run {
             }
             ["disk", lun] => disk(login("a").unwrap(), lun.parse().unwrap()),
             ["geometry", lun] => format!("{:?}", geometry(&mut login("a").unwrap(), lun.parse().unwrap())),
+            ["ready", lun] => {
+                let (mut peer, lun) = (login("a").unwrap(), lun.parse().unwrap());
+                peer.is_ready(lun);
+                let sense = peer.command_in(lun, &[0; 6], 0).sense_code();
+                peer.logout();
+                format!("{sense:?}")
+            }
             ["cd", lun] => {
                 let (mut peer, lun) = (login("a").unwrap(), lun.parse().unwrap());
                 assert!(peer.is_ready(lun));

@@ -7,6 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use lunkeep_common::scsi::{Lun, Status};
 
+use super::advice;
 use super::session::SessionHandle;
 use super::sessions::Sessions;
 use crate::device::scan::Scan;
@@ -105,10 +106,12 @@ pub(super) fn settle_data(
 /// Handles a command to a LUN whose disk was replaced since the initiator last used it. Tracks the
 /// initiator's rescan of the LUN, and returns whether the command may run.
 fn admit_to_swapped(session: &SessionHandle, unit: &Unit, request: &ScsiRequest) -> bool {
-    let (scan, is_admitted) = session.view.scan(request.lun, session.initiator.isid, &request.cdb);
+    let is_read_only = session.view.admit_read_only(session.nexus, request.lun, unit);
+    let (scan, is_admitted) = session.view.scan(request.lun, session.login.isid, &request.cdb);
     if scan == Scan::Done {
         session.scans.add();
     }
+    let is_admitted = is_admitted || is_read_only;
     if !is_admitted && let Some(left_out) = unit.failures.admit(Instant::now()) {
         let (lun, initiator) = (unit.health.label(), &session.initiator);
         tracing::warn!(
@@ -183,8 +186,8 @@ pub(super) fn data_out(session: &Arc<SessionHandle>, handle: TaskHandle, lun: Lu
     session.counters.received(data.iter().map(Bytes::len).sum());
     // If the LUN is gone, its removal has already completed the task.
     let seen = session.view.now();
-    let Some(unit) = seen.resolve(lun) else { return };
     let task = TaskId(handle.0);
+    let Some(unit) = seen.resolve_data(lun, task) else { return };
     unit.step(
         task,
         |unit| unit.data_out(task, data),
@@ -226,6 +229,7 @@ pub(super) fn take_step(
         }
         Step::Waiting => {}
         Step::Done(completion) if completion.status == Status::ReservationConflict => {
+            advice::explain_conflict(session, unit);
             unit.complete_confirmed(session.nexus, task, completion);
         }
         Step::Done(completion) => session.complete(task, completion),

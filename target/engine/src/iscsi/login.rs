@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
+use lunkeep_common::deviation::Deviation;
 use lunkeep_common::login::SessionParameters;
 use lunkeep_common::login::chap::ChapRandom;
 use lunkeep_common::login::offer::ValidOffer;
@@ -101,7 +102,10 @@ pub(super) async fn log_in(
         }
         match step {
             Ok(TargetStep::Send(response)) => send(wire, response).await?,
-            Ok(TargetStep::Complete(completed)) => return Ok(Some(*completed)),
+            Ok(TargetStep::Complete(completed)) => {
+                shared.log_deviations(&completed.outcome.initiator.name, login.deviations().take());
+                return Ok(Some(*completed));
+            }
             Err(failure) => {
                 let initiator = login.initiator().map(|port| port.name.to_string());
                 let advice = match (&failure.error, login.initiator()) {
@@ -139,8 +143,11 @@ async fn next_pdu(wire: &mut Wire) -> Result<Option<RawPdu>, LoginFailure> {
 /// Decodes a PDU, which must be a Login Request.
 fn login_request(
     login: &mut TargetLogin,
-    raw: RawPdu,
+    mut raw: RawPdu,
 ) -> Result<Pdu<LoginRequest>, Box<lunkeep_common::login::target_side::LoginFailure>> {
+    if let Some(wrong) = raw.repair_request() {
+        login.deviations().note(Deviation::WrongFlags, wrong);
+    }
     let bhs = raw.bhs;
     let InitiatorPdu { header, ahs, data } =
         InitiatorPdu::decode(raw).map_err(|error| login.handle_undecodable(&bhs, error))?;
@@ -254,12 +261,18 @@ async fn begin(
             if shared.draining.load(Ordering::SeqCst) {
                 return Err(LoginRefusal::ServiceUnavailable);
             }
-            let (luns, grant, offer) = match &port {
-                None => (LunView::new(), Grant::FULL, None),
+            let (initiator, luns, grant, offer) = match &port {
+                None => (
+                    outcome.initiator.clone(),
+                    LunView::new(),
+                    Grant::FULL,
+                    Some(shared.discovery_offer(&topology)),
+                ),
                 Some(port) => {
                     let target = topology.target(&port.name)?;
                     let grant = recheck_access(target, outcome, peer.ip())?;
-                    (grant.view(&target.units), grant.clone(), target.logins.offer.clone())
+                    let initiator = target.logins.access.port_of(&outcome.initiator);
+                    (initiator, grant.view(&target.units), grant.clone(), target.logins.offer.clone())
                 }
             };
             let make = |nexus, tsih| {
@@ -273,9 +286,9 @@ async fn begin(
                     shared.numbers.clone(),
                 );
                 if let Some(port) = &port {
-                    let nexus_value = topology.nexus(&outcome.initiator, port);
-                    for (number, unit) in &luns {
-                        view::attach(unit, nexus, &nexus_value, grant.protects(*number));
+                    let nexus_value = topology.nexus(&initiator, port);
+                    for (unit, is_protected) in view::protections(&luns, &grant) {
+                        view::attach(unit, nexus, &nexus_value, outcome.initiator.isid, is_protected);
                         if is_resumed(outcome) {
                             unit.lock().resume_attachment(nexus);
                         }
@@ -286,7 +299,8 @@ async fn begin(
                 SessionHandle::new(NewSession {
                     nexus,
                     tsih,
-                    initiator: outcome.initiator.clone(),
+                    login: outcome.initiator.clone(),
+                    initiator,
                     target: port.clone(),
                     luns,
                     savers: shared.sessions.savers.clone(),
@@ -332,7 +346,7 @@ fn warn_of_duplicate(shared: &Shared, old: &SessionHandle, peer: IpAddr) {
         return;
     };
     let now = Instant::now();
-    if let Some(warning) = shared.duplicates.replaced((&old.initiator, name), &old.peers(), peer, now) {
+    if let Some(warning) = shared.duplicates.replaced((&old.login, name), &old.peers(), peer, now) {
         if let Some(left_out) = shared.failures.admit(now) {
             tracing::warn!(left_out, "{warning}");
         }
@@ -492,8 +506,11 @@ impl TargetPolicy for Policy<'_> {
     }
 
     fn offer(&self, identity: &LoginIdentity<'_>) -> Option<ValidOffer> {
-        let RequestedSession::Normal { target } = identity.session else { return None };
-        self.shared.topology().targets.get(target)?.logins.offer.clone()
+        let topology = self.shared.topology();
+        match identity.session {
+            RequestedSession::Normal { target } => topology.targets.get(target)?.logins.offer.clone(),
+            RequestedSession::Discovery => Some(self.shared.discovery_offer(&topology)),
+        }
     }
 }
 
@@ -510,7 +527,7 @@ impl Policy<'_> {
             // connections of a session must use the same portal group (RFC 7143 §4.2.7.2).
             let elsewhere = self.shared.sessions.all().into_iter().any(|session| {
                 session.tsih == identity.tsih
-                    && session.initiator == initiator
+                    && session.login == initiator
                     && session.target.as_ref().is_some_and(|port| port.name == *target)
             });
             return Err(if elsewhere {

@@ -109,7 +109,7 @@ fn abort(
     let (units, present): (Vec<_>, _) = match scope {
         ManagementScope::Task { lun, .. } => (seen.resolve_task(lun).collect(), 0),
         ManagementScope::LogicalUnit(lun) => {
-            seen.resolve(lun).map(|_| (seen.resolve_task(lun).collect(), 1))?
+            seen.resolve(lun).map(|_| (seen.resolve_units(lun).collect(), 1))?
         }
         ManagementScope::Target => (seen.all().collect(), seen.units.len()),
     };

@@ -31,6 +31,7 @@ use crate::image::{Disk, DiskError, Geometry};
 use crate::iscsi::session::SessionHandle;
 use crate::iscsi::shared::Shared;
 use crate::lun::claims::renew_content;
+use crate::lun::config::UnitConfig;
 use crate::lun::unflushed;
 use crate::lun::unit::{InterruptedCommands, Transport as _, Unit, Waits};
 use crate::lun::{eject, gateway, reservations};
@@ -274,7 +275,7 @@ impl ServerHandle {
     /// Adds a LUN to a target. Its sessions see it at once and get a unit attention.
     ///
     /// # Errors
-    /// Fails if the target does not exist, already has this number or unit, or the LUN's geometry or stored
+    /// Fails if the target does not exist, already has this number, or the LUN's geometry or stored
     /// state is invalid.
     pub async fn add_lun(&self, target: &IscsiName, lun: LunConfig) -> Result<(), ChangeError> {
         let served = |topology: &Topology| {
@@ -291,7 +292,13 @@ impl ServerHandle {
             let Some(port) = &session.target else { continue };
             let nexus = topology.nexus(&session.initiator, port);
             if let Ok(target) = topology.target(target) {
-                session.view.change(session.nexus, &nexus, &session.grant().clone(), &target.units);
+                session.view.change(
+                    session.nexus,
+                    &nexus,
+                    session.login.isid,
+                    &session.grant().clone(),
+                    &target.units,
+                );
             }
         }
         tracing::info!(%target, lun = lun.number, "LUN added");
@@ -319,7 +326,14 @@ impl ServerHandle {
                 .ok_or_else(|| ChangeError::NoLun(target.clone(), number))?;
             let sessions: Vec<_> =
                 self.sessions_of(target).into_iter().filter(|session| session.view.has(&unit)).collect();
-            let ids: Vec<NexusId> = sessions.iter().map(|session| session.nexus).collect();
+            let mut others = served.units.clone();
+            others.remove(&number);
+            // A session keeps a unit that it also sees under another number.
+            let loses = |session: &Arc<SessionHandle>| {
+                !session.grant().view(&others).values().any(|other| Arc::ptr_eq(other, &unit))
+            };
+            let losing = Vec::from_iter(sessions.iter().filter(|session| loses(session)).cloned());
+            let ids: Vec<NexusId> = losing.iter().map(|session| session.nexus).collect();
             let finishing = unit
                 .interrupt(|unit| unit.begin_withdrawal(&ids))
                 .map_err(|refusal| ChangeError::Unit { target: target.clone(), number, refusal })?;
@@ -334,12 +348,18 @@ impl ServerHandle {
                     // Re-evaluate the session's access, so that a session whose access was revoked does not
                     // see the next LUN added under this number.
                     settings::readmit(session, target);
-                    session.view.change(session.nexus, &nexus, &session.grant().clone(), &target.units);
+                    session.view.change(
+                        session.nexus,
+                        &nexus,
+                        session.login.isid,
+                        &session.grant().clone(),
+                        &target.units,
+                    );
                 }
             }
             // If this was the unit's last export, check the sessions of all targets. A target that removed
             // the unit earlier may still have I/O in flight on it.
-            let mut leaving = if last { self.shared.sessions.all() } else { sessions };
+            let mut leaving = if last { self.shared.sessions.all() } else { losing };
             leaving.retain(|session| session.view.has(&unit));
             (unit, last, leaving, finishing)
         };
@@ -459,7 +479,9 @@ impl ServerHandle {
         let (result, ended) = worked.await.map_err(|error| failed(error.to_string()))?;
         let result = result.map_err(failed)?;
         let lun = format!("{target}/{number}");
-        self.shared.events.record(EventKind::Configuration, lun, "", event);
+        if !event.is_empty() {
+            self.shared.events.record(EventKind::Configuration, lun, "", event);
+        }
         ended.map_err(|source| ChangeError::Shape { target: target.clone(), number, source })?;
         Ok(result)
     }
@@ -489,12 +511,12 @@ impl ServerHandle {
         let writers = self.writers(target, number, &unit);
         {
             let mut device = unit.lock();
-            // tgt takes a LUN offline under its writers, so `tgtd` refuses only to load another medium.
+            // tgt takes any LUN offline, even under its writers, so `tgtd` refuses only to load another medium.
             let is_tgtd = unit.config.reservations.store.medium().is_some();
             if !force && !is_tgtd && device.config().removable {
                 writers.run()?;
             }
-            device.eject(force).map_err(refused)?;
+            if is_tgtd { device.take_offline(force) } else { device.eject(force) }.map_err(refused)?;
         }
         if force {
             unit.writers.clear();
@@ -509,6 +531,15 @@ impl ServerHandle {
         eject::run(&unit, flush)
             .await
             .map_err(|error| failed(format!("it is ejected, but flushing it failed: {error}")))
+    }
+
+    /// The configuration under which `disk` is served, if it is.
+    #[doc(hidden)]
+    pub fn config_of(&self, disk: &Arc<dyn Disk>) -> Option<Arc<UnitConfig>> {
+        let topology = self.shared.topology();
+        let mut configs =
+            topology.targets.values().flat_map(|target| target.units.values()).map(|it| &it.config);
+        configs.find(|config| Arc::ptr_eq(&config.disk, disk)).cloned()
     }
 
     /// Gives a LUN the `new` properties, without interrupting its commands.

@@ -37,16 +37,6 @@ pub enum StartError {
         /// The LUN.
         number: u16,
     },
-    /// A target exports one logical unit under two numbers, so initiators would see two disks.
-    #[error("target {name} has one logical unit as LUN {first} and as LUN {second}")]
-    UnitTwice {
-        /// The target.
-        name: IscsiName,
-        /// The first LUN.
-        first: u16,
-        /// The second LUN.
-        second: u16,
-    },
     /// No portal is in any of the target's portal groups.
     #[error("target {name}: no portal is in any of its portal groups")]
     NoPortalOfTarget {

@@ -1,6 +1,6 @@
 //! The served targets, their ports and their logical units, and changes to them.
 //!
-//! A logical unit is built once, however many targets export it, so they share its reservations, tasks and
+//! A logical unit is built once, however many LUNs and targets export it, so they share its reservations, tasks and
 //! unit attentions.
 
 pub mod access;
@@ -208,8 +208,7 @@ impl Topology {
     /// Adds a LUN to an existing target.
     ///
     /// # Errors
-    /// Fails without adding it if the target already has this number or this unit, or there are too many
-    /// ports.
+    /// Fails without adding it if the target already has this number, or there are too many ports.
     pub(crate) fn add_lun(
         &mut self,
         target: &Arc<Target>,
@@ -232,7 +231,7 @@ impl Topology {
         Ok(())
     }
 
-    /// Removes a LUN from an existing target. Returns whether another target still exports its unit.
+    /// Removes a LUN from an existing target. Returns whether another LUN still exports its unit.
     pub(crate) fn remove_lun(&mut self, target: &Arc<Target>, number: u16) -> bool {
         let mut changed = Target::clone(target);
         let unit = changed.units.remove(&number);
@@ -348,8 +347,8 @@ impl Topology {
         let mut ports: HashMap<*const Unit, Vec<TargetPort>> = HashMap::new();
         for target in self.targets.values() {
             let own = self.ports_of(target);
-            for unit in target.units.values() {
-                ports.entry(Arc::as_ptr(unit)).or_default().extend(own.iter().cloned());
+            for unit in BTreeSet::from_iter(target.units.values().map(Arc::as_ptr)) {
+                ports.entry(unit).or_default().extend(own.iter().cloned());
             }
         }
         for unit in self.units() {
@@ -381,8 +380,5 @@ fn check_new_lun(target: &Target, lun: &LunConfig) -> Result<(), StartError> {
     if target.units.contains_key(&number) {
         return Err(StartError::DuplicateLun { name, number });
     }
-    match target.number_of(&lun.unit) {
-        Some(first) => Err(StartError::UnitTwice { name, first, second: number }),
-        None => Ok(()),
-    }
+    Ok(())
 }

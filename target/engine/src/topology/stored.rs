@@ -27,7 +27,7 @@ pub(super) struct Export {
     properties: Properties,
     /// The target and LUN to name in errors.
     pub(super) first: (IscsiName, u16),
-    /// The unit's LUN number in each target that exports it.
+    /// The unit's first LUN number in each target that exports it.
     pub(super) places: BTreeMap<IscsiName, u16>,
 }
 
@@ -54,9 +54,7 @@ pub(super) fn exports<'a>(
                 });
                 found.len() - 1
             });
-            if let Some(first) = found[at].places.insert(name.clone(), number) {
-                return Err(StartError::UnitTwice { name, first, second: number });
-            }
+            found[at].places.entry(name).or_insert(number);
         }
     }
     Ok(found)
@@ -114,6 +112,9 @@ fn load_unit(export: Export, events: &Arc<Events>) -> Result<StoredUnit, StartEr
         Err(source) => return Err(StartError::Shape { name, number, source }),
     };
     device.set_properties(&export.unit.device.identity, &export.properties);
+    if export.properties.starts_empty {
+        device.start_empty();
+    }
     // Opening the disk has normally recovered the record already, and has put off any error until now.
     match reservations.store.unflushed().map(|store| store.recover(export.unit.write_cache().as_ref())) {
         Some(Ok(unflushed)) => device.track_unflushed(unflushed),

@@ -96,12 +96,6 @@ impl Target {
         Self { name, alias, logins, portal_groups, redirect, units }
     }
 
-    /// The LUN under which the target exports the unit with this configuration.
-    pub(crate) fn number_of(&self, unit: &Arc<UnitConfig>) -> Option<u16> {
-        let mut luns = self.units.iter();
-        luns.find(|(_, other)| Arc::ptr_eq(&other.config, unit)).map(|(number, _)| *number)
-    }
-
     /// Whether two grants show the same units under the same numbers, with the same write protection.
     pub(crate) fn grants_agree(&self, one: &Grant, other: &Grant) -> bool {
         let terms = |grant: &Grant| -> Vec<_> {

@@ -1,6 +1,6 @@
 //! The LUNs that one session sees. They can change while it is logged in.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use lunkeep_common::name::Isid;
@@ -10,7 +10,7 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use super::access::Grant;
 use super::known_disks::disk_of;
 use crate::device::scan::Scan;
-use crate::device::{Nexus, NexusId};
+use crate::device::{DeviceType, Nexus, NexusId, TaskId};
 use crate::lun::unit::{LunView, Unit};
 use crate::store::known_disks::Disks;
 
@@ -20,6 +20,8 @@ pub(crate) struct ViewState {
     pub(crate) units: LunView,
     /// Removed units whose I/O is still draining.
     leaving: Vec<(u16, Arc<Unit>)>,
+    /// Removed LUNs whose unit is still seen under another number. Their commands go on.
+    aliases: Vec<(u16, Arc<Unit>)>,
     /// The wire encoding of the LUNs in `units`, for REPORT LUNS.
     pub(crate) inventory: Vec<Lun>,
     /// The session is closing, so no further unit is attached.
@@ -28,6 +30,8 @@ pub(crate) struct ViewState {
     former: Disks,
     /// The initiator's progress in scanning each LUN whose number is in `former`.
     scans: BTreeMap<u16, Scan>,
+    /// The numbers in `former` whose new, read-only medium has been reported to the initiator.
+    reported: BTreeSet<u16>,
     /// The disks that were removed during this session.
     removed: Disks,
 }
@@ -92,11 +96,19 @@ impl ViewState {
         self.units.get(&lun.number()?)
     }
 
+    /// The logical unit that a LUN addresses, and then those that are still leaving it.
+    pub(crate) fn resolve_units(&self, lun: Lun) -> impl Iterator<Item = &Arc<Unit>> {
+        self.resolve(lun).into_iter().chain(formerly_at(&self.leaving, lun))
+    }
+
     /// The logical units that may hold a task started on this LUN, including removed ones.
     pub(crate) fn resolve_task(&self, lun: Lun) -> impl Iterator<Item = &Arc<Unit>> {
-        let number = lun.number();
-        let leaving = self.leaving.iter().filter(move |(left, _)| Some(*left) == number);
-        self.resolve(lun).into_iter().chain(leaving.map(|(_, unit)| unit))
+        self.resolve_units(lun).chain(formerly_at(&self.aliases, lun))
+    }
+
+    /// The logical unit that takes the data of `task`.
+    pub(crate) fn resolve_data(&self, lun: Lun, task: TaskId) -> Option<&Arc<Unit>> {
+        formerly_at(&self.aliases, lun).find(|unit| unit.lock().has_task(task)).or_else(|| self.resolve(lun))
     }
 
     /// All of the session's logical units, including removed units that are still draining.
@@ -132,7 +144,7 @@ impl View {
     /// Replaces the session's LUNs: attaches the nexus to new units, and raises REPORTED LUNS DATA HAS
     /// CHANGED on every unit in the view. The caller has already stopped this nexus's access to removed
     /// units. They stay in `leaving` until [`View::forget`].
-    pub(crate) fn change(&self, id: NexusId, nexus: &Nexus, grant: &Grant, served: &LunView) {
+    pub(crate) fn change(&self, id: NexusId, nexus: &Nexus, isid: Isid, grant: &Grant, served: &LunView) {
         let units = grant.view(served);
         let mut seen = self.0.write();
         let same = |a: &LunView, b: &LunView| {
@@ -142,29 +154,47 @@ impl View {
             return;
         }
         let known: Vec<_> = seen.units.values().map(Arc::as_ptr).collect();
-        for (number, unit) in units.iter().filter(|(_, unit)| !known.contains(&Arc::as_ptr(unit))) {
-            attach(unit, id, nexus, grant.protects(*number));
+        for (unit, is_protected) in protections(&units, grant) {
+            if !known.contains(&Arc::as_ptr(unit)) {
+                attach(unit, id, nexus, isid, is_protected);
+            }
         }
         for unit in units.values() {
             unit.lock().report_inventory_change(id);
         }
         let kept: Vec<_> = units.values().map(Arc::as_ptr).collect();
-        let gone = seen.units.iter().filter(|(_, unit)| !kept.contains(&Arc::as_ptr(unit)));
-        let mut leaving: Vec<_> = gone.map(|(number, unit)| (*number, unit.clone())).collect();
+        let is_kept = |(_, unit): &(u16, Arc<Unit>)| kept.contains(&Arc::as_ptr(unit));
+        let is_at =
+            |number: &u16, unit: &Arc<Unit>| units.get(number).is_some_and(|now| Arc::ptr_eq(now, unit));
+        let before = seen.units.iter().map(|(number, unit)| (*number, unit.clone()));
+        let gone = before.chain(seen.aliases.iter().cloned()).filter(|(number, unit)| !is_at(number, unit));
+        let (aliases, mut leaving): (Vec<_>, Vec<_>) = gone.partition(is_kept);
+        let mut reported = seen.reported.clone();
         let (mut former, mut scans, mut removed) =
             (seen.former.clone(), seen.scans.clone(), seen.removed.clone());
-        removed.extend(leaving.iter().map(|(number, unit)| (*number, disk_of(unit))));
+        let lost = seen.units.iter().filter(|(number, unit)| !is_at(number, unit));
+        removed.extend(lost.map(|(number, unit)| (*number, disk_of(unit))));
         // If a LUN number now refers to a different disk, require a rescan before I/O, as after a new login.
         // The operator may have reused the number with `--force` on another gateway, which could not warn
-        // about this session.
-        for (&number, unit) in units.iter().filter(|(_, unit)| unit.config.reservations.store.is_shared()) {
+        // about this session. A read-only disk needs no `--force`, and may be made writable later.
+        let is_unchecked = |unit: &Unit| unit.config.reservations.store.is_shared() || is_read_only(unit);
+        for (&number, unit) in units.iter().filter(|(_, unit)| is_unchecked(unit)) {
             if let Some(old) = removed.remove(&number).filter(|old| *old != disk_of(unit)) {
                 former.entry(number).or_insert(old);
                 scans.remove(&number);
+                reported.remove(&number);
             }
         }
         leaving.extend(seen.leaving.iter().cloned());
-        *seen = Arc::new(ViewState { leaving, former, scans, removed, ..ViewState::new(units) });
+        *seen = Arc::new(ViewState {
+            leaving,
+            aliases,
+            former,
+            scans,
+            reported,
+            removed,
+            ..ViewState::new(units)
+        });
     }
 
     fn update(&self, change: impl FnOnce(&mut ViewState)) -> Arc<ViewState> {
@@ -208,6 +238,24 @@ impl View {
         (scan, is_admitted)
     }
 
+    /// Whether `unit`, which has replaced another disk at `lun`, can be used without a scan: no stray write can harm a
+    /// read-only medium. The initiator then gets a unit attention, as for any new medium.
+    pub(crate) fn admit_read_only(&self, id: NexusId, lun: Lun, unit: &Unit) -> bool {
+        let (number, is_admitted) = (lun.number().unwrap_or_default(), is_read_only(unit));
+        if is_admitted && !self.hold().reported.contains(&number) {
+            self.update(|seen| {
+                seen.reported.insert(number);
+                let mut device = unit.lock();
+                device.report_other_medium(id);
+                // A disk may still become writable.
+                if device.device_type() == DeviceType::Cd {
+                    seen.former.remove(&number);
+                }
+            });
+        }
+        is_admitted
+    }
+
     /// Forgets a removed unit once the session's tasks on it have drained.
     pub(crate) fn forget(&self, unit: &Arc<Unit>) {
         self.update(|seen| seen.leaving.retain(|(_, other)| !Arc::ptr_eq(other, unit)));
@@ -224,9 +272,37 @@ impl View {
     }
 }
 
-pub(crate) fn attach(unit: &Unit, id: NexusId, nexus: &Nexus, is_read_only: bool) {
+fn formerly_at(units: &[(u16, Arc<Unit>)], lun: Lun) -> impl Iterator<Item = &Arc<Unit>> {
+    units.iter().filter(move |(number, _)| Some(*number) == lun.number()).map(|(_, unit)| unit)
+}
+
+fn is_read_only(unit: &Unit) -> bool {
+    unit.lock().config().medium.read_only
+}
+
+/// Each distinct unit, and whether it is write-protected: a nexus has one protection for all numbers of a unit, so one
+/// that `grant` protects is enough.
+pub(crate) fn protections<'a>(units: &'a LunView, grant: &Grant) -> Vec<(&'a Arc<Unit>, bool)> {
+    let (mut distinct, mut places) = (Vec::new(), HashMap::new());
+    for (number, unit) in units {
+        let place = *places.entry(Arc::as_ptr(unit)).or_insert_with(|| {
+            distinct.push((unit, false));
+            distinct.len() - 1
+        });
+        distinct[place].1 |= grant.protects(*number);
+    }
+    distinct
+}
+
+/// Attaches a session that logged in with `isid`.
+pub(crate) fn attach(unit: &Unit, id: NexusId, nexus: &Nexus, isid: Isid, is_read_only: bool) {
+    let mut login = nexus.clone();
+    login.initiator.isid = isid;
     let mut device = unit.lock();
-    device.attach(id, nexus.clone());
+    device.attach(id, login);
+    if nexus.initiator.isid == Isid::SHARED {
+        device.share_port(id);
+    }
     if is_read_only {
         device.write_protect(id);
     }

@@ -1,5 +1,5 @@
-//! A raw file that ends within a sector, padded with zeros as in QEMU, so that the image commands see its
-//! last bytes.
+//! A raw file that ends within a sector, padded with zeros as in QEMU, so that the image commands and a
+//! CD-ROM drive see its last bytes.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -11,11 +11,21 @@ const SECTOR: u64 = 512;
 
 /// Pads `file` to whole sectors if necessary. A block device never needs it.
 pub fn pad(file: Arc<dyn BlockFile>) -> Arc<dyn BlockFile> {
-    if file.len().is_ok_and(|len| !len.is_multiple_of(SECTOR)) { Arc::new(PaddedFile(file)) } else { file }
+    pad_to(file, SECTOR)
 }
 
+/// As [`pad`], for sectors of `sector` bytes.
+pub fn pad_to(file: Arc<dyn BlockFile>, sector: u64) -> Arc<dyn BlockFile> {
+    if file.len().is_ok_and(|len| !len.is_multiple_of(sector)) {
+        Arc::new(PaddedFile(file, sector))
+    } else {
+        file
+    }
+}
+
+/// The file, and the length of a sector.
 #[derive(Debug)]
-struct PaddedFile(Arc<dyn BlockFile>);
+struct PaddedFile(Arc<dyn BlockFile>, u64);
 
 impl PaddedFile {
     /// The part of `range` that is not padding.
@@ -27,7 +37,7 @@ impl PaddedFile {
 
 impl BlockFile for PaddedFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.len()?.next_multiple_of(SECTOR))
+        Ok(self.0.len()?.next_multiple_of(self.1))
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {

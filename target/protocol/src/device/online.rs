@@ -155,6 +155,19 @@ impl LogicalUnit {
         }
     }
 
+    /// Tells a nexus that the medium is not the one that it has last seen.
+    #[doc(hidden)]
+    pub fn report_other_medium(&mut self, id: NexusId) {
+        self.state.media_events.insert(id);
+        self.add_unit_attention(id, Asc::MEDIUM_MAY_HAVE_CHANGED);
+    }
+
+    /// Whether `task` has not ended.
+    #[doc(hidden)]
+    pub fn has_task(&self, task: TaskId) -> bool {
+        self.tasks.contains(task)
+    }
+
     /// Fault injection: drops a command of this nexus. It stays in the task set without a response until it
     /// is aborted.
     pub fn lose(&mut self, id: NexusId, task: TaskId) {
@@ -232,10 +245,16 @@ impl LogicalUnit {
     /// Fails if an erasure or another change is in progress, if the medium is not removable, or if an
     /// initiator prevents its removal and `force` is not set.
     pub fn eject(&mut self, force: bool) -> Result<(), ChangeRefusal> {
-        self.changeable()?;
         if !self.config.removable {
             return Err(ChangeRefusal::NotRemovable);
         }
+        self.take_offline(force)
+    }
+
+    /// Like [`Self::eject`], but also for a fixed medium.
+    #[doc(hidden)]
+    pub fn take_offline(&mut self, force: bool) -> Result<(), ChangeRefusal> {
+        self.changeable()?;
         if !force && !self.state.preventing.is_empty() {
             return Err(ChangeRefusal::Prevented);
         }
@@ -279,12 +298,12 @@ impl LogicalUnit {
     /// Checks that a medium can be inserted.
     ///
     /// # Errors
-    /// Fails if the LUN is not removable or already has a medium.
+    /// Fails if the LUN has a medium.
     pub fn may_load(&self) -> Result<(), ChangeRefusal> {
         match (self.config.removable, self.has_medium()) {
-            (false, _) => Err(ChangeRefusal::NotRemovable),
+            (false, true) => Err(ChangeRefusal::NotRemovable),
             (true, true) => Err(ChangeRefusal::NotEjected),
-            (true, false) => Ok(()),
+            (_, false) => Ok(()),
         }
     }
 
@@ -334,6 +353,7 @@ impl LogicalUnit {
             MediumChange::Same => {}
             MediumChange::Loaded | MediumChange::Replaced { .. } => {
                 if change == MediumChange::Loaded {
+                    self.state.can_load = true;
                     self.set_medium(MediumState::Ready);
                 }
                 self.establish_unit_attention(Asc::MEDIUM_MAY_HAVE_CHANGED, None);

@@ -16,6 +16,8 @@ pub struct Properties {
     pub removable: bool,
     /// The write cache is off, whatever an initiator selects or has saved.
     pub write_through: bool,
+    /// The drive starts without a medium, and its image is only a placeholder.
+    pub starts_empty: bool,
 }
 
 impl Properties {
@@ -27,6 +29,7 @@ impl Properties {
             serial: config.identity.serial.clone(),
             removable: config.removable,
             write_through: false,
+            starts_empty: false,
         }
     }
 }
@@ -41,6 +44,13 @@ impl LogicalUnit {
         self.config.medium = device_type.medium(self.config.medium).checked()?;
         self.state.device_type = device_type;
         Ok(self)
+    }
+
+    /// Leaves a new logical unit without a medium until the operator inserts one.
+    #[doc(hidden)]
+    pub const fn start_empty(&mut self) {
+        self.state.medium = MediumState::Absent;
+        self.state.can_load = false;
     }
 
     #[doc(hidden)]

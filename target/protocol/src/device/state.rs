@@ -59,6 +59,8 @@ pub(super) struct State {
     pub(super) medium: MediumState,
     /// Nexuses to which GET EVENT STATUS NOTIFICATION has not yet reported the last eject or load.
     pub(super) media_events: BTreeSet<NexusId>,
+    /// Whether the drive has ever had a medium, which an initiator can load again.
+    pub(super) can_load: bool,
     /// How often an initiator has loaded the medium.
     pub(super) loads: u64,
     /// The administrative medium change in progress.
@@ -95,6 +97,7 @@ impl State {
             device_type: DeviceType::Disk,
             medium: MediumState::Ready,
             media_events: BTreeSet::new(),
+            can_load: true,
             loads: 0,
             exchange: Exchange::None,
             preventing: BTreeSet::new(),
@@ -140,7 +143,11 @@ impl State {
             return Some(sense);
         }
         match self.medium {
-            MediumState::Absent if needs_medium || needs_capacity(info.operation) => {
+            // A fixed disk that is offline answers as in tgt, so hosts wait for it instead of dropping it.
+            MediumState::Absent if needs_medium && !config.removable => {
+                return Some(Sense::new(SenseKey::NotReady, Asc::BECOMING_READY));
+            }
+            MediumState::Absent if config.removable && (needs_medium || needs_capacity(info.operation)) => {
                 return Some(NO_MEDIUM);
             }
             MediumState::Stopped if needs_medium => {

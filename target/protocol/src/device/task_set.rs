@@ -32,6 +32,13 @@ pub(super) enum Continuation {
     Synchronized,
     /// Return the bytes that were read.
     ReturnData,
+    /// Return a part of each CD sector whose user data was read.
+    ReturnSectors {
+        /// The first sector.
+        lba: u32,
+        /// Offsets in a whole sector.
+        part: std::ops::Range<usize>,
+    },
     /// Run another operation.
     Run(Box<(MediaOp, Continuation)>),
     /// On a miscompare, report the LBA of the first block that differs.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use lunkeep_common::name::Isid;
 use lunkeep_common::pdu::scsi_command::TaskAttribute;
 use lunkeep_common::scsi::designator::Designation;
 use lunkeep_common::scsi::opcode_table::{OpcodeSet, Operation, ReservationRule};
@@ -13,7 +14,7 @@ use super::access_state::AccessState;
 use super::attention::{Slot, UnitAttentions};
 use super::claims::Claims;
 use super::commands::lba_status;
-use super::commands::mmc::Mmc;
+use super::commands::mmc::{Mmc, MmcCdb, sectors};
 use super::commands::{self, Context, Next, Outcome};
 use super::config::{DeviceType, InvalidShape, LogicalUnitConfig};
 use super::copy::records::CopyRecords;
@@ -32,6 +33,7 @@ use super::task_set::{Aborted, Continuation, DormantCommand, GATEWAY, Phase, Tas
 
 mod lost_writes;
 mod orphans;
+mod shared_port;
 pub(super) mod unflushed;
 
 /// Commands that do not wait for an earlier session's writes, so that an initiator's LUN scan can finish.
@@ -63,6 +65,8 @@ impl Reset {
 #[derive(Clone, Debug)]
 pub(super) struct Attached {
     pub(super) nexus: Arc<Nexus>,
+    /// The ISID of the login, which shows the kind of initiator. `nexus` may have [`Isid::SHARED`] instead.
+    pub(super) isid: Isid,
     pub(super) slot: Slot,
     /// Whether this nexus is losing access to the LUN; see `begin_withdrawal`.
     pub(super) leaving: bool,
@@ -136,6 +140,7 @@ impl LogicalUnit {
         self.nexuses.insert(
             id,
             Attached {
+                isid: nexus.initiator.isid,
                 nexus: Arc::new(nexus),
                 slot,
                 leaving: false,
@@ -438,15 +443,15 @@ impl LogicalUnit {
     /// Stores the command's reservation rule in `rule`.
     fn process(
         &mut self,
-        Attached { nexus, slot, is_read_only, .. }: &Attached,
+        Attached { nexus, isid, slot, is_read_only, .. }: &Attached,
         command: &Command<'_>,
         rule: &mut ReservationRule,
     ) -> Outcome {
-        self.lost.observe(command.nexus, &nexus.initiator, command.cdb);
+        self.lost.observe(command.nexus, *isid, command.cdb);
         let opcode = command.cdb.first().copied().unwrap_or(0);
         let mmc = if self.state.device_type == DeviceType::Cd { Mmc::parse(command.cdb) } else { None };
         if !PASSES_UNIT_ATTENTION.contains(opcode)
-            && !mmc.is_some_and(|(mmc, _)| mmc.is_for_drive())
+            && !mmc.is_some_and(|(mmc, _)| mmc.passes_attention())
             && let Some(asc) = self.attentions.take(*slot, command.knows_unit)
         {
             return Err(Sense::unit_attention(asc));
@@ -456,6 +461,7 @@ impl LogicalUnit {
             return Err(Sense::illegal_request(Asc::INVALID_MESSAGE));
         }
         if let Some((mmc, cdb)) = mmc {
+            *rule = Operation::Read10.info().reservation;
             return self.process_mmc(command.nexus, nexus, mmc, cdb);
         }
         let (info, cdb) = Cdb::parse(command.cdb)
@@ -527,7 +533,7 @@ impl LogicalUnit {
 
     /// Runs a command that only a CD-ROM has. One that describes the disc is refused whenever a READ is.
     #[cold]
-    fn process_mmc(&mut self, id: NexusId, nexus: &Arc<Nexus>, mmc: Mmc, cdb: [u8; 10]) -> Outcome {
+    fn process_mmc(&mut self, id: NexusId, nexus: &Arc<Nexus>, mmc: Mmc, cdb: MmcCdb) -> Outcome {
         if !mmc.is_for_drive() {
             let read = Operation::Read10.info();
             if let Some(refusal) = self.reservations.refuses(id, nexus, read.reservation) {
@@ -537,7 +543,7 @@ impl LogicalUnit {
                 return Err(sense);
             }
         }
-        mmc.run(cdb, &self.config.medium, &mut self.state, id)
+        mmc.run(cdb, &self.config, &mut self.state, id)
     }
 
     fn after_medium(&mut self, then: Continuation, reply: MediaReply) -> Outcome {
@@ -555,6 +561,9 @@ impl LogicalUnit {
             ) => Ok(Next::Done(Completion::good())),
             (Continuation::ReturnData, MediaReply::Data(data)) => Ok(Next::Done(Completion::data(data))),
             (Continuation::ReturnData, MediaReply::Sent) => Ok(Next::Done(Completion::good())),
+            (Continuation::ReturnSectors { lba, part }, MediaReply::Data(data)) => {
+                Ok(Next::Done(Completion::data(sectors::encode(lba, &data, &part))))
+            }
             (Continuation::Run(next), MediaReply::Done) => {
                 let (op, then) = *next;
                 Ok(Next::Media { op, then })

@@ -81,7 +81,7 @@ pub(super) struct AddArgs {
     /// The image, with options such as size=10G or ro (--help lists them)
     #[arg(value_name = "PATH[,OPTIONS]", long_help = disk_help("It is served as by `serve --disk`."))]
     disk: Option<LunSettings>,
-    /// Share an existing LUN of another target
+    /// Share an existing LUN
     #[arg(long, value_name = "TARGET/NUMBER")]
     same_as: Option<LunAddress>,
     #[command(flatten)]

@@ -58,11 +58,12 @@ pub(super) struct Nop {
 }
 
 impl Nop {
-    /// The server's ping interval and timeout.
-    pub(super) fn ping(self) -> (Duration, Duration) {
-        const YEAR: u64 = 365 * 24 * 3600;
-        let time = |seconds| Duration::from_secs(if seconds == 0 { YEAR } else { seconds });
-        (time(self.interval.into()), time(u64::from(self.interval) * u64::from(self.count)))
+    /// The server's ping interval and timeout, unless it keeps its defaults.
+    pub(super) fn ping(self) -> Option<(Duration, Duration)> {
+        const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+        let interval = Duration::from_secs(self.interval.into());
+        let timeout = if self.count == 0 { YEAR } else { interval * self.count.into() };
+        (self.interval != 0).then_some((interval, timeout))
     }
 }
 
@@ -96,6 +97,18 @@ impl Records {
         self.targets.iter().flat_map(|(tid, target)| target.units.values().map(|unit| (*tid, unit)))
     }
 
+    /// The LUNs that the server has, with their target's id and name.
+    fn served<'a>(
+        &'a self,
+        local: &'a Local,
+        is_wanted: impl Fn(&Unit) -> bool + 'a,
+    ) -> impl Iterator<Item = (u32, &'a str, &'a Unit, Served)> {
+        self.units().filter(move |(_, unit)| is_wanted(unit)).filter_map(|(tid, unit)| {
+            let name = &*self.targets.get(&tid)?.name;
+            Some((tid, name, unit, local.lun(name, unit.number.into())?))
+        })
+    }
+
     /// Removes the symbolic link of a backing store that `unit` was the last to use.
     fn forget(&self, unit: &Unit) {
         if unit.store.is_device() && !self.units().any(|(_, it)| it.store.opened_as == unit.store.opened_as) {
@@ -124,6 +137,13 @@ impl Records {
              another secret"
         )))
     }
+}
+
+/// How a new LUN shares its backing store.
+struct Shared {
+    /// The LUN with which it is one disk, as the control API names it.
+    same_as: Option<String>,
+    note: Option<String>,
 }
 
 pub(super) struct Admin {
@@ -327,7 +347,7 @@ impl Admin {
             return Err(Error::Exists("target"));
         }
         self.api
-            .post("/v1/targets", &json!({ "name": name, "others": "deny", "login": { "preset": "tgt" } }))?;
+            .post("/v1/targets", &json!({ "name": name, "others": "deny", "login": { "preset": "tgt", "ping_idle": (self.nop.interval != 0).then_some(true) } }))?;
         records.targets.insert(tid, Target { name, ..Target::default() });
         Ok(())
     }
@@ -431,8 +451,23 @@ impl Admin {
                 "too few file descriptors are left; raise tgtd's limit (LimitNOFILE, ulimit -n)",
             ));
         }
-        let mut unit = Unit::new(tid, number, backing, directory, &self.state)?;
-        let shared = self.share(&mut unit)?;
+        let path = match &backing.path {
+            Some(path) => directory.unwrap_or(Path::new("")).join(path),
+            None => {
+                let made = self.state.placeholder(&format!("{}-{tid}-{number}", self.control_port));
+                made.map_err(|error| Error::invalid(format_args!("cannot make an empty drive: {error}")))?
+            }
+        };
+        let mut unit = Unit::new(tid, number, backing, path, &self.state)?;
+        let shared = match self.share(&mut unit)? {
+            Some(Shared { same_as: Some(same_as), note }) => {
+                unit.add_as(&self.api, name, same_as)?;
+                self.records.lock().target(tid)?.units.insert(unit.number, unit);
+                return Ok(note);
+            }
+            shared => shared.and_then(|shared| shared.note),
+        };
+        self.free_identity(&mut unit);
         let path = unit.path().to_string_lossy();
         let note = unit.add(&self.api, name)?.then(|| {
             format!(
@@ -446,26 +481,54 @@ impl Admin {
         Ok(note.or(shared))
     }
 
-    /// Makes the new `unit` read-only if a read-only LUN has its backing store, and returns a note that says
-    /// so. Scripts set `readonly` only after `--op new`.
-    fn share(&self, unit: &mut Unit) -> Result<Option<String>> {
-        let records = self.records.lock();
-        let is_served = |tid, other: &Unit| {
-            records
-                .targets
-                .get(&tid)
-                .is_some_and(|it| self.local.lun(&it.name, other.number.into()).is_some())
+    /// Adapts the new `unit` to a LUN that has its backing store, if there is one. It joins a writable disk. Beside a
+    /// read-only LUN it is read-only at once, since scripts set `readonly` only after `--op new`.
+    fn share(&self, unit: &mut Unit) -> Result<Option<Shared>> {
+        let (records, file) = (self.records.lock(), unit.file);
+        let Some((tid, name, other, _)) = records.served(&self.local, |it| it.file == file).next() else {
+            return Ok(None);
         };
-        let found = records.units().find(|(tid, other)| other.file == unit.file && is_served(*tid, other));
-        let Some((tid, other)) = found else { return Ok(None) };
         let shared = format!("{} is also LUN {} of target {tid}", unit.path().display(), other.number);
-        if !other.parameters.settings.read_only {
+        let (own, others) = (&mut unit.parameters.settings, &other.parameters.settings);
+        if others.read_only {
+            let was_read_only = std::mem::replace(&mut own.read_only, true);
+            let note = (!was_read_only).then(|| format!("{shared}, so it is read-only"));
+            return Ok(Some(Shared { same_as: None, note }));
+        }
+        if own.read_only {
             return Err(Error::invalid(format_args!(
-                "{shared}. Only read-only LUNs can share a backing store; set readonly=1 there first"
+                "{shared}, which is writable; set readonly=1 there first"
             )));
         }
-        let was_read_only = std::mem::replace(&mut unit.parameters.settings.read_only, true);
-        Ok((!was_read_only).then(|| format!("{shared}, so it is read-only")))
+        if own.block_size != others.block_size || own.write_through && !others.write_through {
+            return Err(Error::invalid(format_args!(
+                "{shared}; give both the same --blocksize and --bsoflags"
+            )));
+        }
+        unit.follow(other);
+        let note = Some(format!("{shared}, so both are one disk, with the same identifiers and parameters"));
+        Ok(Some(Shared { same_as: Some(format!("{name}/{}", other.number)), note }))
+    }
+
+    /// A disk keeps the identifiers of its first LUN after that is deleted. A new LUN in that place then takes the unused
+    /// ones of a LUN that the disk still has.
+    fn free_identity(&self, unit: &mut Unit) {
+        let records = self.records.lock();
+        for _ in records.units() {
+            let origin = unit.parameters.identity.origin;
+            let mut holders = records.served(&self.local, |it| it.parameters.identity.origin == origin);
+            let Some((tid, _, holder, _)) = holders.next() else { return };
+            unit.name_after((tid, holder.number));
+        }
+    }
+
+    /// The LUNs of the disk that `unit` of the target `name` leads to, each with its target's id and name.
+    fn paths_of(&self, name: &str, unit: &Unit) -> Vec<(u32, String, Unit)> {
+        let disk = self.local.lun(name, unit.number.into()).map(|served| served.disk);
+        let records = self.records.lock();
+        let paths =
+            records.served(&self.local, |it| it.file == unit.file).filter(|(.., it)| Some(it.disk) == disk);
+        paths.map(|(tid, name, unit, _)| (tid, name.into(), unit.clone())).collect()
     }
 
     fn forget_lun(&self, tid: u32, number: u16) -> Result<()> {
@@ -475,7 +538,7 @@ impl Admin {
         Ok(())
     }
 
-    /// Makes the backing store `path` a new disk. If it is served, its LUN is removed and added again.
+    /// Makes the backing store `path` a new disk. If it is served, its LUNs are removed and added again.
     pub(super) fn reset(&self, path: &Path) -> Result<()> {
         let failed = |error| Error::invalid(format_args!("{}: {error}", path.display()));
         let store = Store::find(&self.state, path, true).map_err(failed)?;
@@ -488,13 +551,18 @@ impl Admin {
         };
         drop(self.current(None)?);
         let _turn = find().map(|(tid, ..)| self.turn(Queue::Storage(tid)));
-        let Some((_, name, mut unit)) = find() else {
-            return store.reset().map(|()| store.forget()).map_err(failed);
-        };
-        luns::remove(&self.api, &name, unit.number)?;
+        let mut paths = find().map(|(_, name, unit)| self.paths_of(&name, &unit)).unwrap_or_default();
+        for (_, name, unit) in &mut paths {
+            luns::remove(&self.api, name, unit.number)?;
+            unit.backing.force = true;
+        }
         let reset = store.reset().map_err(failed);
-        unit.backing.force = true;
-        unit.add(&self.api, &name).and(reset)
+        let Some(((_, name, first), others)) = paths.split_first() else {
+            return reset.map(|()| store.forget());
+        };
+        first.add(&self.api, name)?;
+        let same_as = format!("{name}/{}", first.number);
+        others.iter().try_for_each(|(_, name, unit)| unit.add_as(&self.api, name, same_as.clone())).and(reset)
     }
 
     /// Returns the notes on hints.
@@ -509,6 +577,7 @@ impl Admin {
         let unit = unit.filter(|unit| unit.is(served.number, &served.path));
         let mut unit = unit.ok_or(Error::Missing("logical unit"))?;
         let is_new = !unit.is_updated;
+        let (paths, before) = (self.paths_of(name, &unit), unit.parameters.clone());
         let updated = unit.update(&self.api, lun, update, directory);
         // If the update failed, still apply its read-only parameter, so that a script that ignores errors is
         // not left with a writable LUN.
@@ -516,7 +585,14 @@ impl Admin {
             let read_only = Update { params: READ_ONLY.into(), force: false };
             drop(unit.update(&self.api, lun, &read_only, directory));
         }
-        self.records.lock().target(tid)?.units.insert(unit.number, unit);
+        let mut records = self.records.lock();
+        for (tid, _, path) in &paths {
+            let recorded = records.targets.get_mut(tid).and_then(|it| it.units.get_mut(&path.number));
+            recorded.filter(|it| it.file == path.file).into_iter().for_each(|it| it.follow(&unit));
+        }
+        let changes_others = paths.len() > 1 && unit.parameters != before;
+        records.target(tid)?.units.insert(unit.number, unit);
+        drop(records);
         let given =
             |wanted| pairs(params).filter(move |(key, _)| *key == wanted).last().map(|(_, value)| value);
         let mut notes = match (updated, given("scsi_id")) {
@@ -531,6 +607,7 @@ impl Admin {
             }
             (updated, _) => updated?,
         };
+        notes.extend(changes_others.then(|| format!("this changes all {} LUNs of the disk", paths.len())));
         let is_thick = || self.local.lun(name, served.number.into()).is_some_and(|now| !now.is_thin);
         if given("thin_provisioning").is_some_and(|value| table::number(value) != Some(0u32)) && is_thick() {
             notes.push(table::ignored(

@@ -1,7 +1,7 @@
 //! Rewrites the advice in the server's errors, which is meant for `serve` and `ctl`, for `tgtadm`.
 
 /// Phrases in the server's errors, and their replacements.
-const ADVICE: [(&str, &str); 5] = [
+const ADVICE: [(&str, &str); 6] = [
     (
         "change the format from raw to",
         "tgtd serves only raw files, so serve it with `lunkeep-target serve` as",
@@ -14,6 +14,10 @@ const ADVICE: [(&str, &str); 5] = [
         ". To export it through several targets, give it once and write `same_as = \"TARGET/NUMBER\"` in the other \
          targets",
         "",
+    ),
+    (
+        "give the option allow_in_use",
+        "write `allow-in-use yes` in targets.conf, or give --bsopts allow-in-use",
     ),
     ("Mount that, put it back, or give its new location with --state", "Mount that, or put it back"),
     ("give its path to insert the current file", "delete the LUN and add it again to serve the current file"),

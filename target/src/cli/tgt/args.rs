@@ -6,7 +6,7 @@ use clap::{Arg, ArgAction, ArgMatches};
 
 use super::error::{Error, Result};
 use crate::import::tgt::parameters::pairs;
-use crate::import::tgt::table::{self, Kind, number};
+use crate::import::tgt::table::{self, Kind, leading_number};
 
 /// Letter, name, value and help of each option.
 #[rustfmt::skip]
@@ -27,7 +27,7 @@ const OPTIONS: &[(char, &str, Option<&str>, &str)] = &[
     ('y', "blocksize", Some("BYTES"), "512 or 4096"),
     ('E', "bstype", Some("TYPE"), "rdwr or aio"),
     ('f', "bsoflags", Some("FLAGS"), "sync, direct or sync:direct"),
-    ('Y', "device-type", Some("TYPE"), "disk"),
+    ('Y', "device-type", Some("TYPE"), "disk or cd"),
     ('P', "params", Some("KEY=VALUE,..."), "Parameters of a LUN, or portal=ADDR:PORT"),
     ('u', "user", Some("NAME"), "CHAP name"),
     ('p', "password", Some("SECRET"), "CHAP secret"),
@@ -35,7 +35,7 @@ const OPTIONS: &[(char, &str, Option<&str>, &str)] = &[
     ('s', "sid", Some("N"), "Session id"),
     ('c', "cid", Some("N"), "Connection id"),
     ('d', "debug", None, "Print the daemon's socket"),
-    ('S', "bsopts", Some("OPTIONS"), "Has no effect"),
+    ('S', "bsopts", Some("OPTIONS"), "allow-in-use: serve a device that is mounted or held"),
     ('B', "bus", Some("BUS"), "Not supported"),
     ('H', "host", Some("N"), "Not supported"),
 ];
@@ -118,7 +118,9 @@ pub(super) enum TargetOp {
 /// The options of a new LUN, as they were given.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Backing {
-    pub(super) path: String,
+    /// `None` for an empty drive.
+    pub(super) path: Option<String>,
+    pub(super) options: Option<String>,
     pub(super) block_size: Option<String>,
     pub(super) kind: Option<String>,
     pub(super) flags: Option<String>,
@@ -158,6 +160,12 @@ impl Options {
         self.0.contains_key(&letter)
     }
 
+    /// The backing store of a new LUN.
+    pub(super) fn new_store(&self) -> Option<String> {
+        let Ok(Request::Target(_, TargetOp::NewLun(_, backing))) = self.request() else { return None };
+        backing.path
+    }
+
     fn text(&self, letter: char) -> Option<String> {
         self.0.get(&letter).cloned()
     }
@@ -168,7 +176,7 @@ impl Options {
 
     fn number<T: TryFrom<u64>>(&self, letter: char) -> Result<Option<T>> {
         let invalid = |text| Error::Usage(format!("-{letter} argument value '{text}' invalid"));
-        self.0.get(&letter).map(|text| number(text).ok_or_else(|| invalid(text))).transpose()
+        self.0.get(&letter).map(|text| leading_number(text).ok_or_else(|| invalid(text))).transpose()
     }
 
     fn tid(&self) -> Result<u32> {
@@ -333,9 +341,6 @@ impl Options {
     }
 
     fn backing(&self) -> Result<Backing> {
-        let path = self.text('b').ok_or_else(|| {
-            Error::unsupported("a new LUN needs --backing-store; online=0 and path=FILE change it later")
-        })?;
         if self.text('P').is_some_and(|params| params != "readonly=1") {
             return Err(Error::unsupported(
                 "a new LUN takes only readonly=1; set other parameters with --op update",
@@ -343,7 +348,8 @@ impl Options {
         }
         let (block_size, kind, flags) = (self.text('y'), self.text('E'), self.text('f'));
         Ok(Backing {
-            path,
+            path: self.text('b'),
+            options: self.text('S'),
             block_size,
             kind,
             flags,
@@ -377,6 +383,19 @@ mod tests {
         assert_eq!(request("-m account -o new -u u --password --op"), Ok(account));
         let params = TargetOp::UpdateLun(8, Update { params: "readonly=1".into(), force: false });
         assert_eq!(request("-m lu -o update -t 1 -l 010 --param readonly=1"), Ok(Request::Target(1, params)));
+    }
+
+    #[test]
+    fn numbers_end_where_strtoul_stops() {
+        for (text, tid) in [("1:", 1), ("+7", 7), ("\t12,", 12), ("0x1f:", 31), ("2147483647", 0x7fff_ffff)] {
+            assert_eq!(
+                request(&format!("-m tgt -o show -t {text}")),
+                Ok(Request::Target(tid, TargetOp::Show))
+            );
+        }
+        for text in [":1", "-1", "18446744073709551616", "08"] {
+            assert!(request(&format!("-m tgt -o show -t {text}")).is_err(), "{text}");
+        }
     }
 
     #[test]

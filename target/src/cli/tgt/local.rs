@@ -12,6 +12,7 @@ use super::error::{Error, Result};
 use crate::image::Disk as _;
 use crate::manager::state::Manager;
 use crate::server::config::PortalConfig;
+use crate::store::Naa;
 
 pub(super) struct Local {
     manager: Arc<Manager>,
@@ -25,6 +26,8 @@ pub(super) struct Served {
     pub(super) path: PathBuf,
     pub(super) has_medium: bool,
     pub(super) is_thin: bool,
+    /// The LUNs of one disk have the same.
+    pub(super) disk: Naa,
 }
 
 impl Local {
@@ -41,7 +44,13 @@ impl Local {
         let named = self.manager.inventory.named(&format!("{target}/{number}")).ok()?;
         let path = named.lun.image().spec.path.clone();
         let has_medium = self.manager.server.has_medium(&named.target, named.number);
-        Some(Served { number: named.number, path, has_medium, is_thin: named.lun.disk.geometry().thin })
+        Some(Served {
+            number: named.number,
+            path,
+            has_medium,
+            is_thin: named.lun.disk.geometry().thin,
+            disk: named.lun.naa,
+        })
     }
 
     pub(super) fn add_portal(&self, listen: SocketAddr) -> Result<()> {

@@ -1,6 +1,7 @@
 //! tgt's logical units, as LUNs of the control API.
 
 use std::fmt::Display;
+use std::fs::Metadata;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
@@ -18,6 +19,7 @@ use crate::device::ChangeRefusal;
 use crate::import::tgt::parameters::{Parameters, ignored_words, pairs};
 use crate::import::tgt::table::{self, Kind};
 use crate::manager::model::{AddLun, NewLun, Options, UpdateLun};
+use crate::settings::identity::TgtIdentity;
 use crate::settings::lun::LunSettings;
 
 /// A LUN that `tgtadm` has made.
@@ -30,25 +32,24 @@ pub(super) struct Unit {
     /// The path of the current medium as the server reports it.
     real_path: PathBuf,
     pub(super) store: Store,
-    /// The device and inode of the backing store.
+    /// Identifies the backing store under any of its names.
     pub(super) file: (u64, u64),
     /// Whether `--op update` has succeeded.
     pub(super) is_updated: bool,
 }
 
 impl Unit {
-    /// A relative backing store path is resolved against `directory`.
+    /// `path` is that of the backing store, or of the placeholder of an empty drive.
     pub(super) fn new(
         tid: u32,
         lun: u64,
         backing: Backing,
-        directory: Option<&Path>,
+        path: PathBuf,
         state: &StateDirectory,
     ) -> Result<Self> {
         let number = u16::try_from(lun).ok().filter(|number| *number <= WireLun::NUMBER_MAX);
         let number =
             number.ok_or_else(|| Error::invalid(format_args!("LUNs go up to {}", WireLun::NUMBER_MAX)))?;
-        let path = directory.unwrap_or(Path::new("")).join(&backing.path);
         let mut parameters = Parameters::new(tid, number, &path);
         let flags =
             backing.flags.iter().flat_map(|flags| flags.split(':')).map(|flag| ("bsoflags", Some(flag)));
@@ -56,6 +57,7 @@ impl Unit {
             ("device-type", &backing.device_type),
             ("blocksize", &backing.block_size),
             ("bstype", &backing.kind),
+            ("bsopts", &backing.options),
         ];
         for (name, value) in options.map(|(name, value)| (name, value.as_deref())).into_iter().chain(flags) {
             value.map(|value| parameters.option(name, value)).transpose()?;
@@ -67,10 +69,34 @@ impl Unit {
         }
         // Like tgt, serve a backing store that is not writable as read-only.
         let settings = &mut parameters.settings;
+        settings.removable |= backing.path.is_none();
         settings.read_only |= backing.read_only || rustix::fs::access(&path, Access::WRITE_OK).is_err();
-        let (real_path, file) = (path.canonicalize().map_err(failed)?, (found.dev(), found.ino()));
         let store = Store::find(state, &path, !settings.read_only).map_err(failed)?;
+        let real_path =
+            if store.is_device() { &path } else { &store.opened_as }.canonicalize().map_err(failed)?;
+        let file = file_of(&found);
         Ok(Self { number, backing, parameters, real_path, store, file, is_updated: false })
+    }
+
+    /// Makes this LUN another path to the disk of `other`, with its parameters and medium.
+    pub(super) fn follow(&mut self, other: &Self) {
+        let mut backing = self.backing.clone();
+        if self.file != other.file {
+            backing.path.clone_from(&other.backing.path);
+        }
+        *self = Self { number: self.number, backing, is_updated: self.is_updated, ..other.clone() };
+    }
+
+    /// Takes the default identifiers of the LUN `origin` instead of its own.
+    pub(super) fn name_after(&mut self, (tid, lun): (u32, u16)) {
+        let product = std::mem::replace(&mut self.parameters.identity, TgtIdentity::new(tid, lun)).product_id;
+        self.parameters.identity.product_id = product;
+    }
+
+    /// Adds the LUN to `target` as another path to the LUN `same_as`.
+    pub(super) fn add_as(&self, api: &Api, target: &str, same_as: String) -> Result<()> {
+        let lun = NewLun { number: Some(self.number), same_as: Some(same_as), ..NewLun::default() };
+        api.post("/v1/luns", &AddLun { target: Some(target.into()), force: self.backing.force, lun })
     }
 
     /// Whether the served LUN with this number and image is this LUN.
@@ -134,13 +160,16 @@ impl Unit {
             }
             medium = medium.or((key == "path").then_some(value));
         }
-        if !new.settings.removable && (!new.online || medium.is_some()) {
-            return Err(Error::unsupported("only a removable LUN can be offline; set removable=1 first"));
+        if new.online && medium.is_none() && self.backing.path.is_none() {
+            new.online = false;
+            notes.push(table::ignored("online", "the drive is empty; load it with path=FILE"));
         }
         let (before, after) = (self.options()?, new.complete().map_err(Error::invalid)?);
         let lun = format!("{target}/{}", self.number);
         if new.online && !served.has_medium && medium.is_none() {
-            api.post("/v1/luns/insert", &json!({ "lun": lun }))?;
+            // The server cannot tell whether a device is unchanged, but it has held it meanwhile.
+            let force = *force || self.store.is_device();
+            api.post("/v1/luns/insert", &json!({ "lun": lun, "force": force }))?;
         }
         if before != after {
             api.post(
@@ -177,9 +206,14 @@ impl Unit {
         let block_size = self.parameters.settings.block_size;
         let medium = json!({ "lun": lun, "path": path, "format": "raw", "block_size": block_size, "read_only": read_only, "force": force });
         api.post("/v1/luns/insert", &medium)?;
-        (self.real_path, self.backing.path, self.file) = (path, given.into(), (found.dev(), found.ino()));
+        (self.real_path, self.backing.path, self.file) = (path, Some(given.into()), file_of(&found));
         Ok(())
     }
+}
+
+/// The file system and inode of a file, or the number of a block device.
+fn file_of(found: &Metadata) -> (u64, u64) {
+    if found.is_file() { (found.dev(), found.ino()) } else { (found.rdev(), 0) }
 }
 
 /// Takes `params` for tgt's controller at LUN 0, which has no data, as a hint. Returns the note.

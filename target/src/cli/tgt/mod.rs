@@ -9,6 +9,7 @@ mod admin;
 mod advice;
 mod api;
 mod args;
+mod caller;
 mod error;
 mod keys;
 mod local;

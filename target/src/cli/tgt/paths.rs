@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use rustix::process::geteuid;
 
+use crate::manager::additions::EMPTY_DRIVES;
 use crate::settings::control_socket;
 use crate::store::files::{HostFiles, can_make_files_in};
 use crate::store::lun_folder::make_folder;
@@ -79,6 +80,16 @@ impl StateDirectory {
                 Err(error) => Self { path: usable(run.0.join("state"))?, problem: Some(error.to_string()) },
             },
         )
+    }
+
+    /// Makes the file that stands in for the medium of the empty drive `name`.
+    pub(super) fn placeholder(&self, name: &str) -> io::Result<PathBuf> {
+        const LEN: u64 = 1 << 20;
+        let folder = self.path.join(EMPTY_DRIVES);
+        make_folder(&HostFiles, &folder).map_err(io::Error::other)?;
+        let path = folder.join(name);
+        std::fs::File::options().append(true).create(true).open(&path)?.set_len(LEN)?;
+        Ok(path)
     }
 
     pub(super) fn require_durable(&self) -> io::Result<()> {

@@ -132,13 +132,17 @@ impl ShownTarget<'_> {
             (_, Some(unit)) => (
                 &unit.parameters.identity.scsi_id,
                 &unit.parameters.identity.scsi_sn,
-                unit.backing.path.clone(),
+                unit.backing.path.clone().unwrap_or_else(|| "None".into()),
             ),
             (Some(lun), None) => (&lun.naa, &lun.serial, lun.path.display().to_string()),
             (None, None) => (&controller.scsi_id, &controller.scsi_sn, "None".into()),
         };
         let flag = |get: fn(&model::Lun) -> bool| if lun.is_some_and(get) { "Yes" } else { "No" };
         let (size, block) = lun.map_or((0, 1), |lun| (lun.size, lun.block_size));
+        let (size, block) = match unit.filter(|unit| unit.backing.path.is_none()) {
+            Some(empty) => (0, if empty.parameters.is_cd() { 1 } else { block }),
+            None => (size, block),
+        };
         let kind = unit.and_then(|unit| unit.backing.kind.as_deref()).unwrap_or("rdwr");
         let is_cd = unit.is_some_and(|unit| unit.parameters.is_cd());
         let (device, kind) = if is_cd { ("cd/dvd", "mmc") } else { ("disk", kind) };

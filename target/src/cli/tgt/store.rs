@@ -8,16 +8,27 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::paths::StateDirectory;
 use super::replaced;
 use crate::backend::file::extent;
+use crate::backend::file::host_file::mark;
 use crate::image::Access;
 use crate::store::lun_folder::{Keep, StoredState, beside};
 use crate::store::{LunFolder, StateLocation};
 use crate::volume::change::state;
 use crate::volume::rules::index::{self, set_link};
+
+/// The hard link under which the file at `path` was last served, and so has its state, if that is another.
+fn other_hard_link(path: &Path) -> Option<PathBuf> {
+    let found = path.metadata().ok().filter(|found| found.is_file() && found.nlink() > 1)?;
+    let name = mark::read(path).ok()??.path;
+    let other = name.metadata().ok()?;
+    let is_link = (other.dev(), other.ino()) == (found.dev(), found.ino());
+    (is_link && name.canonicalize().ok()? != path.canonicalize().ok()?).then_some(name)
+}
 
 /// A LUN's backing file or block device, and the location of its state directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +47,8 @@ pub(super) struct Store {
 impl Store {
     pub(super) fn find(directory: &StateDirectory, path: &Path, is_writable: bool) -> io::Result<Self> {
         let root = directory.path.clone();
+        let served_as = other_hard_link(path).filter(|_| is_writable);
+        let path = served_as.as_deref().unwrap_or(path);
         let location = StateLocation::BesideImage.or_fallback(path, Some(&root));
         if is_writable && location != StateLocation::BesideImage {
             directory.require_durable()?;

@@ -8,10 +8,12 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use super::args::Options;
+use super::caller;
 use super::error::{NO_DAEMON, REFUSED};
 use super::paths::RunDirectory;
 use super::wire::{self, Call, Reply};
 use crate::cli::output;
+use crate::import::tgt::parameters::ALLOW_IN_USE;
 use crate::limits::CONTROL_ANSWER_LEN_MAX;
 use crate::settings::control_socket::Reachable;
 use crate::store::runtime::within;
@@ -33,7 +35,10 @@ pub(super) fn run(arguments: &[OsString]) -> ExitCode {
         }
     };
     // The parser has already rejected arguments that are not UTF-8.
-    let arguments = arguments.iter().map(|word| word.to_string_lossy().into()).collect();
+    let mut arguments: Vec<String> = arguments.iter().map(|word| word.to_string_lossy().into()).collect();
+    if options.new_store().is_some_and(|store| caller::allows_in_use(&store)) {
+        arguments.push(format!("--bsopts={ALLOW_IN_USE}"));
+    }
     match call(port, Call { arguments, reset: None, directory: None }, options.has('d')) {
         Ok(Reply { stdout, stderr, exit }) => {
             stdout.iter().for_each(output::row);

@@ -26,7 +26,7 @@ fn invalid_or_unsupported_settings_are_refused() {
             ("1048576", "2097152", "truncate -s 2097152"),
             ("1048576", "524288", "set `size` to 1048576"),
             ("@DIR@/a.img", "/dev/gone", "does not exist"),
-            ("@DIR@/a.img", "@DIR@/b.vhdx", "of the same target"),
+            ("@DIR@/a.img", "@DIR@/b.vhdx", "another identity"),
             ("Lab-Disk-01", "f40c9f31-1ed7-4056-8526-d0419fffffff", "same NAA"),
             ("\"write_protect\": true", "\"write_protected\": true", "`write_protected` is not supported"),
             ("\"write_protect\": true", "\"write_protect\": \"no\"", "true or false"),

@@ -17,8 +17,9 @@ use self::stores::Stores;
 use self::syntax::{Block, Setting};
 use self::table::Kind;
 use super::error::ImportError;
-use super::setup::{Account, Chap, Initiator, Others, Setup, Target};
-use super::{Report, Selection};
+use super::setup::{Account, Chap, ImageKey, Initiator, Others, Setup, Target};
+use super::{Report, Selection, text_of};
+use crate::settings::lun::LunSettings;
 
 /// The error message for a line that `tgt-admin` ignores. The import refuses such a line, because the user
 /// may believe that it has an effect.
@@ -66,6 +67,7 @@ pub(super) fn read(path: &Path, text: &str, selection: &Selection, report: &mut 
         }
     }
     setup.ceph = ceph.unwrap_or_default();
+    join_shared_stores(&mut setup, report);
     report.note(
         path.display(),
         "identifiers depend on the target ids, which are those of a newly started tgt. If `tgtadm --op show --mode target` \
@@ -75,6 +77,35 @@ pub(super) fn read(path: &Path, text: &str, selection: &Selection, report: &mut 
         report.note(path.display(), "it names no portals, so port 3260 of all addresses is used. If tgtd has `portal=`, give --listen");
     }
     Some(setup)
+}
+
+/// Gives the LUNs that write to one store the identity of the first, which makes them `same_as` it.
+fn join_shared_stores(setup: &mut Setup, report: &mut Report) {
+    let mut firsts = BTreeMap::new();
+    for target in &mut setup.targets {
+        for (number, lun) in target.luns.iter_mut().filter(|(_, lun)| !lun.read_only) {
+            let place = format!("LUN {}/{number}", target.name);
+            let (first_place, first) =
+                firsts.entry(ImageKey::of(&lun.path)).or_insert_with(|| (place.clone(), lun.clone()));
+            let LunSettings { path, serial, identity, allow_in_use, .. } = first.clone();
+            if (LunSettings { path, serial, identity, allow_in_use, ..lun.clone() }) != *first {
+                continue;
+            }
+            if lun.identity.naa != first.identity.naa {
+                report.note(
+                    place,
+                    format_args!("it is one disk with {first_place}, whose WWID hosts will see"),
+                );
+            }
+            lun.clone_from(first);
+        }
+    }
+}
+
+/// Whether the `targets.conf` at `path` gives the backing store `store` the directive `allow-in-use yes`.
+pub(crate) fn allows_in_use(path: &Path, store: &str) -> bool {
+    let root = text_of(path).ok().and_then(|text| syntax::parse(path, &text).ok()).unwrap_or_default();
+    root.blocks.values().any(|target| stores::allows_in_use(target, store))
 }
 
 /// Looks up the option `key`, and reports a problem if it is repeated or has no value.

@@ -17,6 +17,9 @@ use crate::settings::lun::LunSettings;
 /// The write cache bit (WCE) in the first byte of the caching mode page.
 const WRITE_CACHE: u8 = 0x04;
 
+/// The directive, and the `--bsopts`, with which a device that is in use is served.
+pub(crate) const ALLOW_IN_USE: &str = "allow-in-use";
+
 /// The parameters that tgt reads with atoi(3), which stops at a space.
 const NUMBERS: [&str; 10] = [
     "readonly",
@@ -76,6 +79,7 @@ impl Parameters {
                 return Err(Refusal::Unsupported(format!("{name} {value}: {}", table::BLOCK_SIZES)));
             }
             ("blocksize", _) => self.settings.block_size = number(value),
+            ("bsopts", ALLOW_IN_USE) => self.settings.allow_in_use = true,
             ("bstype", "aio") | ("bsoflags", "direct") => self.settings.cache = Cache::None,
             ("bsoflags", "sync") => (self.is_synchronous, self.settings.write_through) = (true, true),
             _ => {}

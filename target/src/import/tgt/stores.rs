@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::parameters::{Parameters, ignored_words, pairs};
+use super::parameters::{ALLOW_IN_USE, Parameters, ignored_words, pairs};
 use super::syntax::{Block, Setting};
 use super::table;
 use super::{IGNORED, direct, ignore, positive, single, take};
@@ -40,6 +40,15 @@ const OTHER_OPTIONS: [&str; 8] =
 /// to all its stores.
 pub(super) fn is_option(key: &str) -> bool {
     PARAMETERS.contains(&key) || OTHER_OPTIONS.contains(&key)
+}
+
+/// Whether `target` has the store `path` with `allow-in-use yes`, in the store's block or its own.
+pub(super) fn allows_in_use(target: &Block, path: &str) -> bool {
+    let allows = |block: &Block| block.all(ALLOW_IN_USE).any(|line| line.value == "yes");
+    STORES.into_iter().any(|kind| match target.blocks.get(&(kind.into(), path.into())) {
+        Some(store) => allows(store) || allows(target),
+        None => allows(target) && target.all(kind).any(|line| line.value == path),
+    })
 }
 
 /// The options of the Ceph client, which apply to the whole server.
@@ -158,6 +167,8 @@ impl Stores<'_> {
                 take(self.report, &line.place, lun.option(name, value));
             }
         }
+        lun.settings.allow_in_use |=
+            allows_in_use(self.target, path) && matches!(look_at(Path::new(path)), Ok(Found::Device));
         match self.value(store, "write-cache").as_deref() {
             None | Some("on") => {}
             Some("off") => lun.settings.write_through = true,

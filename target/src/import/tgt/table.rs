@@ -88,7 +88,7 @@ pub const TABLE: &[Entry] = table! {
         ["initiator-address" "initiator-name"] [] Implemented("Either one admits an initiator. Sessions go on after `unbind`");
         ["lld"] ["iscsi"] YES;
         ["lld"] ["iser"] NO_ISER;
-        ["backing-store"] [] Implemented("A file or block device, always raw. A new LUN needs one");
+        ["backing-store"] [] Implemented("A file or block device, always raw. Without one, the LUN is an empty drive");
         ["device-type"] ["disk" "cd"] Implemented("A CD is read-only and removable");
         ["device-type"] ["tape" "ssc" "changer" "osd" "pt"] Refused("the device types are disk and cd");
         ["blocksize"] ["512" "4096"] YES;
@@ -99,13 +99,14 @@ pub const TABLE: &[Entry] = table! {
         ["bstype"] ["rbd"] ImportOnly;
         ["bstype"] ["null" "sg" "bsg" "ssc" "smc" "glfs" "sheepdog"] Refused("only files and block devices are served, with the types rdwr and aio");
         ["bsoflags"] ["sync" "direct"] Implemented("Join them with `:`");
+        ["bsopts"] ["allow-in-use"] Implemented("Beyond tgt, it serves a device that is mounted or held");
         ["bsopts"] [] Hint("only the type rbd has options");
         ["bus" "host"] [] Refused("the driver iscsi has no bus; bind with --initiator-address or --initiator-name");
     }
     Lun {
         ["scsi_id" "scsi_sn" "vendor_id" "product_id" "product_rev"] [] YES;
         ["readonly" "removable" "thin_provisioning"] ["0" "1..4294967295"] YES;
-        ["online"] ["0" "1..4294967295"] Implemented("Only a removable LUN can be offline");
+        ["online"] ["0" "1..4294967295"] Implemented("An offline LUN does no I/O, even if it is not removable");
         ["path"] [] Implemented("It loads another backing store into an offline LUN");
         ["lbppbe"] ["0..15"] Implemented("Physical blocks have 512 or 4096 bytes; another size is reported as 4096");
         ["mode_page"] ["8:0:*" "0x08:0:*" "0x8:0:*"] Implemented("Of the caching page, the write cache bit applies");
@@ -121,6 +122,7 @@ pub const TABLE: &[Entry] = table! {
         ["MaxRecvDataSegmentLength" "FirstBurstLength" "MaxBurstLength"] ["512..16777215"] YES;
         ["MaxOutstandingR2T" "MaxConnections"] ["1..65535"] Implemented("A value above Lunkeep's limit is a hint");
         ["ErrorRecoveryLevel"] ["0..2"] YES;
+        ["Strict"] ["Yes" "No"] Implemented("Not in tgt: refuses the [deviations](deviations.md) that are otherwise logged");
         ["DefaultTime2Wait" "DefaultTime2Retain"] ["0..3600"] YES;
         ["DataPDUInOrder" "DataSequenceInOrder"] ["Yes"] YES;
         ["DataPDUInOrder" "DataSequenceInOrder"] ["No"] Hint("data is always in order");
@@ -155,6 +157,15 @@ pub(crate) enum Refusal {
     Invalid(String),
     #[error("{0}")]
     Unsupported(String),
+}
+
+/// Reads the number at the start of `text` as `tgtadm` does, which ignores the rest, such as the colon in `Target 1:`.
+pub(crate) fn leading_number<T: TryFrom<u64>>(text: &str) -> Option<T> {
+    let text = text.trim_start();
+    let mut starts = text.char_indices().rev().map(|(at, last)| &text[..at + last.len_utf8()]);
+    let digits = starts.find(|start| number::<u64>(start).is_some())?;
+    // Further digits mean an overflow, or an octal number with an 8 or 9.
+    number(digits).filter(|_| !text[digits.len()..].starts_with(|next: char| next.is_ascii_digit()))
 }
 
 /// Reads a number as strtoul(3) does with base 0.

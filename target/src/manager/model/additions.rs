@@ -21,7 +21,7 @@ pub(crate) struct NewLun {
     pub(crate) number: Option<u16>,
     /// Absolute path of the image.
     pub(crate) path: Option<PathBuf>,
-    /// Another target's LUN to export here too, as `TARGET/NUMBER`.
+    /// Another LUN to export here too, as `TARGET/NUMBER`.
     pub(crate) same_as: Option<String>,
     #[serde(flatten)]
     pub(crate) options: Options,
@@ -78,6 +78,9 @@ pub(crate) struct AddTarget {
     /// if that list is not empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) others: Option<String>,
+    /// Make all logins of an initiator name one port.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) one_port_per_name: bool,
     /// The login keys to offer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) login: Option<LoginKeys>,

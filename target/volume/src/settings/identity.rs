@@ -16,19 +16,19 @@ const TGT_ID_LEN: u8 = 36;
 /// The parameters from which tgt derives a LUN's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TgtIdentity {
-    /// `tid << 32 | lun`.
-    number: u64,
+    /// The target id and the LUN from which the defaults derive.
+    pub origin: (u32, u16),
     pub scsi_id: String,
     pub scsi_sn: String,
     pub(crate) vendor_id: String,
-    pub(crate) product_id: String,
+    pub product_id: String,
     pub(crate) product_rev: String,
 }
 
 impl TgtIdentity {
     pub fn new(tid: u32, lun: u16) -> Self {
         Self {
-            number: u64::from(tid) << 32 | u64::from(lun),
+            origin: (tid, lun),
             scsi_id: format!("IET     {tid:04x}{lun:04x}"),
             scsi_sn: format!("beaf{tid}{lun}"),
             vendor_id: "IET".into(),
@@ -57,10 +57,14 @@ impl TgtIdentity {
         // Only the last 31 digits are kept.
         let digits = self.scsi_id.chars().map(|c| u128::from(c.to_digit(16).unwrap_or(0)));
         let naa = digits.fold(0, |value, digit| value << 4 | digit) & u128::MAX >> 4 | 6 << 124;
+        // tgt has `tid << 32 | lun`, where the first digit of a large id spoils the NAA type. Here it moves behind the
+        // others.
+        let (tid, number) = self.origin;
+        let local = format!("3{:07x}{:04x}{number:04x}", tid & 0x0fff_ffff, tid >> 28);
         lun.serial = field("scsi_sn", &self.scsi_sn)?;
         lun.identity = ChosenIdentity {
             naa: field("scsi_id", &format!("{naa:032x}"))?,
-            second_naa: field("tid", &format!("{:016x}", self.number | 3 << 60))?,
+            second_naa: field("tid", &local)?,
             t10_id: field("scsi_id", &self.scsi_id)?,
             vendor: field("vendor_id", &self.vendor_id)?,
             product: field("product_id", &self.product_id)?,
@@ -117,6 +121,13 @@ mod tests {
             "revision=0001",
         ];
         assert_eq!(options(&TgtIdentity::new(1, 2)), expected);
+    }
+
+    #[test]
+    fn largest_target_ids_have_designators_of_their_own() {
+        let local = |tid| options(&TgtIdentity::new(tid, 2)).remove(3);
+        assert_eq!(local(0x7fff_ffff), "second_naa=3fffffff00070002");
+        assert_eq!(local(0x0fff_ffff), "second_naa=3fffffff00000002");
     }
 
     #[test]

@@ -37,6 +37,7 @@ pub struct LunSettings {
     pub no_unmap: bool,
     pub read_only: bool,
     pub break_children: bool,
+    pub allow_in_use: bool,
     pub removable: bool,
     pub optional: bool,
     pub serial: Option<Serial>,
@@ -104,6 +105,7 @@ pub const OPTIONS: &[LunOption] = &[
     option!(read_only, "ro", Flag, Update, flag, "Reject writes"),
     // See [parents](../concepts/chains.md#parents-do-not-change).
     option!(break_children, "break_children", Flag, Create, flag, "Serve the image writable although others are based on it, which makes them unusable"),
+    option!(allow_in_use, "allow_in_use", Flag, Open, flag, "Serve a block device although it is mounted or held, at the risk of its data"),
     option!(removable, "removable", Flag, Update, flag, "The medium can be ejected and loaded"),
     // See [CD-ROM drives](../operating/luns.md#serve-a-cd-rom).
     option!("type" => device_type, "type=cd", Text, Reopen, value, "`disk`, or `cd` for a CD-ROM drive, which is read-only and removable; absent: `disk`"),
@@ -409,6 +411,8 @@ impl LunSettings {
             read_only: self.read_only,
             removable: self.removable,
             serial: self.serial.clone(),
+            device_type: self.device_type,
+            allow_in_use: self.allow_in_use,
         }
     }
 

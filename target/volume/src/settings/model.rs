@@ -345,7 +345,7 @@ impl TargetSpec {
 pub enum LunSource {
     /// A logical unit backed by its own image.
     Image(LunSettings),
-    /// A logical unit of another target.
+    /// The logical unit of another LUN.
     SameAs(LunAddress),
 }
 

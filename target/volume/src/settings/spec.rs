@@ -12,6 +12,7 @@ use lunkeep_common::text::address::{HostPort, TargetAddress};
 use zeroize::Zeroizing;
 
 use super::error::SettingError;
+use crate::device::DeviceType;
 use crate::image::{Allocation, DiskFormat};
 use crate::limits::{CHAP_SECRET_LEN_MAX, SERIAL_LEN_MAX};
 use crate::server::config::{Announce, PortalConfig};
@@ -96,6 +97,10 @@ pub struct LunSpec {
     pub removable: bool,
     /// A serial number to use instead of the stored one.
     pub serial: Option<Serial>,
+    /// The kind of drive whose medium the image is.
+    pub device_type: DeviceType,
+    /// Open a block device even if it is mounted or held by something else.
+    pub allow_in_use: bool,
 }
 
 /// How to create a missing image.

@@ -72,10 +72,8 @@ pub enum PrepareError {
         /// The duplicate identifier, with its value.
         what: String,
     },
-    /// A `same_as` names no image LUN of another target, or is repeated within a target.
-    #[error(
-        "{place} has `same_as` {named}, which is not an image-backed LUN of another target, or is exported here twice"
-    )]
+    /// A `same_as` names no image LUN.
+    #[error("{place} has `same_as` {named}, which is not an image-backed LUN")]
     SameAs {
         /// The LUN that has the `same_as`.
         place: String,

@@ -16,6 +16,7 @@ use super::rules::renamed_snapshots;
 use crate::backend::file::mount_options::{self, Hazard};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders, TrackedDisk};
+use crate::image::padded_file;
 use crate::image::{
     Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, DiskFormat, FileKey, Format, Lineage,
     OpenError, QemuFormat, advice, chain, qcow2, raw, vhd,
@@ -26,6 +27,7 @@ use crate::store::ServedImage;
 use crate::store::files::can_make_files_in;
 use crate::store::snapshots::refuse_deleted;
 
+mod cd;
 mod mistakes;
 mod qemu;
 
@@ -101,7 +103,7 @@ pub fn create(lun: &LunSpec, physical_block: Option<u32>) -> Result<Option<FileK
 /// # Errors
 /// Fails if the file cannot be opened and locked, and as [`open_file`].
 pub fn open(lun: &LunSpec, access: Access, parents: &Arc<ParentFolders>) -> Result<OpenImage, ImageError> {
-    let file = Arc::new(HostFile::open(&lun.path, access)?);
+    let file = Arc::new(open_host_file(lun, access)?);
     open_file(&as_before(lun, None, &file)?, file, access, parents)
 }
 
@@ -150,9 +152,21 @@ pub fn lock<E: From<HostFileError>>(
     lun: &LunSpec,
     check: impl FnOnce(&HostFile) -> Result<(), E>,
 ) -> Result<Arc<HostFile>, E> {
-    let file = HostFile::open(&lun.path, access_of(lun))?;
+    let file = open_host_file(lun, access_of(lun))?;
     check(&file)?;
     Ok(still_named(file)?)
+}
+
+/// Opens and locks the file or block device of `lun`.
+pub(super) fn open_host_file(lun: &LunSpec, access: Access) -> Result<HostFile, HostFileError> {
+    HostFile::open_sharing(&lun.path, access, lun.allow_in_use).map_err(|error| match error {
+        HostFileError::Io { path, source } if source.kind() == io::ErrorKind::ResourceBusy => {
+            let reason = "the device is in use: it is mounted, or held by LVM, multipath or another server. Release \
+                          it. To serve it regardless, give the option allow_in_use";
+            HostFileError::Io { path, source: io::Error::new(source.kind(), reason) }
+        }
+        other => other,
+    })
 }
 
 /// Fails if `file` has lost its path, so that a check of that path may have seen another file.
@@ -244,13 +258,15 @@ pub fn open_file(
     parents: &Arc<ParentFolders>,
 ) -> Result<OpenImage, ImageError> {
     let needs_qemu = || parents.lineage(&file).is_ok_and(|lineage| qcow2::needs_qemu(&*file, &lineage));
-    let format = match format_of(lun, &file, access)? {
-        DiskFormat::Builtin(Format::Qcow2) if needs_qemu() => QemuFormat::Qcow2,
-        DiskFormat::Builtin(format) => return open_builtin(lun, format, file, access, parents),
-        DiskFormat::Qemu(format) => format,
-        DiskFormat::Nbd => return Err(HostFileError::NotABlockFile { path: lun.path.clone() }.into()),
-    };
-    qemu::open(lun, format, file, (access, access), parents)
+    let through_qemu = |format| qemu::open(lun, format, file.clone(), (access, access), parents);
+    let image = match format_of(lun, &file, access)? {
+        DiskFormat::Builtin(Format::Qcow2) if needs_qemu() => through_qemu(QemuFormat::Qcow2),
+        DiskFormat::Builtin(format) => open_builtin(lun, format, file.clone(), access, parents),
+        DiskFormat::Qemu(format) => through_qemu(format),
+        DiskFormat::Nbd => Err(HostFileError::NotABlockFile { path: lun.path.clone() }.into()),
+    }?;
+    cd::check(lun, &file, &*image.disk)?;
+    Ok(image)
 }
 
 fn open_builtin(
@@ -277,7 +293,11 @@ fn open_builtin(
         }
     }
     refuse_unrecovered_backing(&file, format, &lineage)?;
-    let content: Arc<dyn BlockFile> = file.clone();
+    let content: Arc<dyn BlockFile> = match lun.device_type.logical_block() {
+        // The last block of a CD-ROM's image may be partial.
+        Some(block) if format == Format::Raw => padded_file::pad_to(file.clone(), block.into()),
+        _ => file.clone(),
+    };
     // A raw image has no cached metadata, so it always reads as the file does.
     if access == Access::ReadOnly && format != Format::Raw {
         file.note_loaded().map_err(host_failed)?;
@@ -549,6 +569,8 @@ mod tests {
             read_only: false,
             removable: false,
             serial: None,
+            device_type: crate::device::DeviceType::Disk,
+            allow_in_use: false,
         }
     }
 

@@ -219,6 +219,7 @@ impl PreparedLun {
             serial: serial.into(),
             removable: settings.removable,
             write_through: settings.write_through,
+            starts_empty: false,
         }
     }
 

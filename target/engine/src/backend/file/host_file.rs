@@ -173,6 +173,12 @@ impl HostFile {
     /// Fails if the path cannot be opened, is not a file or block device, is locked, or is replaced
     /// meanwhile.
     pub fn open(path: &Path, access: Access) -> Result<Self, HostFileError> {
+        Self::open_sharing(path, access, false)
+    }
+
+    /// As [`Self::open`]. With `allow_in_use`, a block device may be mounted or held by something else.
+    #[doc(hidden)]
+    pub fn open_sharing(path: &Path, access: Access, allow_in_use: bool) -> Result<Self, HostFileError> {
         let io = |source| HostFileError::Io { path: path.to_owned(), source };
         // Check before opening, because opening a FIFO would block.
         let kind = fs::metadata(path).map_err(io)?.file_type();
@@ -181,7 +187,7 @@ impl HostFile {
         }
         let mut options = OpenOptions::new();
         options.read(true).write(access == Access::ReadWrite);
-        if kind.is_block_device() && access == Access::ReadWrite {
+        if kind.is_block_device() && access == Access::ReadWrite && !allow_in_use {
             // Without O_CREAT, O_EXCL fails if the device is in use, for example mounted (open(2)).
             options.custom_flags(OFlags::EXCL.bits().cast_signed());
         }

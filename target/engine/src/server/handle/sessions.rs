@@ -120,7 +120,9 @@ impl ServerHandle {
                 let own = removed.units.get(number);
                 own.is_some_and(|own| topology.units().any(|unit| Arc::ptr_eq(unit, own)))
             };
-            let last: Vec<u16> = removed.units.keys().filter(|number| !elsewhere(number)).copied().collect();
+            let mut seen = std::collections::BTreeSet::new();
+            let distinct = removed.units.iter().filter(|(_, unit)| seen.insert(Arc::as_ptr(unit)));
+            let last: Vec<u16> = distinct.map(|(number, _)| *number).filter(|it| !elsewhere(it)).collect();
             let own = self.sessions_of(name);
             // Also wait for sessions of other targets. A target that removed one of these units earlier may
             // still have I/O in flight on that unit.

@@ -1,5 +1,6 @@
 //! Changes the authentication, access lists and redirection of a running target.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -19,6 +20,7 @@ use crate::topology::access::Grant;
 use crate::topology::config::{AccessList, Redirect};
 use crate::topology::sources::Sources;
 use crate::topology::target::{LoginPolicy, Target};
+use crate::topology::view::protections;
 
 /// The settings of a target that can change at run time, apart from its LUNs.
 #[derive(Clone, Debug)]
@@ -151,14 +153,26 @@ impl ServerHandle {
         }
         let old = std::mem::replace(&mut *session.grant(), new.clone());
         let mut lost = Vec::new();
-        for (number, unit) in &seen.units {
-            if !units.contains_key(number) {
-                lost.push((unit.clone(), unit.interrupt(|device| Ok(device.withdraw(&[session.nexus])))));
-            } else if old.protects(*number) != new.protects(*number) {
-                self.protect(session, unit, new.protects(*number));
+        let kept = protections(&units, &new).into_iter();
+        let kept = HashMap::<_, _>::from_iter(kept.map(|(unit, protects)| (Arc::as_ptr(unit), protects)));
+        for (unit, was_protected) in protections(&seen.units, &old) {
+            match kept.get(&Arc::as_ptr(unit)) {
+                None => {
+                    lost.push((unit.clone(), unit.interrupt(|device| Ok(device.withdraw(&[session.nexus])))))
+                }
+                Some(&is_protected) if is_protected != was_protected => {
+                    self.protect(session, unit, is_protected)
+                }
+                Some(_) => {}
             }
         }
-        session.view.change(session.nexus, &topology.nexus(&session.initiator, port), &new, &target.units);
+        session.view.change(
+            session.nexus,
+            &topology.nexus(&session.initiator, port),
+            session.login.isid,
+            &new,
+            &target.units,
+        );
         for (unit, interrupted) in lost {
             let Ok(interrupted) = interrupted else { continue };
             drain(session, leave(self.shared.clone(), unit, vec![session.clone()], interrupted));
@@ -207,12 +221,16 @@ fn drain(session: &SessionHandle, writes: impl Future<Output = ()> + Send + 'sta
     });
 }
 
-/// What the target's rules grant a session. `None` unless they admit all its connections to the same LUNs.
+/// What the target's rules grant a session. `None` unless they admit all its connections to the same LUNs,
+/// as the same port.
 fn granted(
     session: &SessionHandle,
     target: &Target,
     is_authenticated: fn(&SessionHandle, &Authentication) -> bool,
 ) -> Option<Grant> {
+    if target.logins.access.port_of(&session.login) != session.initiator {
+        return None;
+    }
     let mut peers = session.peers();
     if peers.is_empty() {
         peers.push(session.origin.peer.ip());

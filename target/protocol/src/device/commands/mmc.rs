@@ -1,13 +1,16 @@
 //! The MMC commands that a CD-ROM has in addition to those of a disk. Its medium is a finished disc with one
-//! session and one data track.
+//! session and one data track. [`configuration`] lists the features whose commands these are.
 
-use lunkeep_common::scsi::Sense;
+mod dvd;
+pub(in super::super) mod sectors;
+
 use lunkeep_common::scsi::opcode_table::{MediumAccess, Operation, OperationInfo};
+use lunkeep_common::scsi::{Asc, Sense};
 
-use super::super::config::{CD_BLOCK, MediumShape};
+use super::super::config::{CD_BLOCK, LogicalUnitConfig};
 use super::super::state::{MediumState, State};
-use super::super::step::NexusId;
-use super::{Next, Outcome, data_in};
+use super::super::step::{Completion, NexusId};
+use super::{Next, Outcome, PendingDataOut, data_in, extent};
 
 const FRAMES_PER_SECOND: u32 = 75;
 /// The frames before LBA 0.
@@ -19,8 +22,11 @@ const PROFILE_DVD_ROM: u8 = 0x10;
 const LEAD_OUT: u8 = 0xaa;
 /// A tray that can be ejected and locked, in the Removable Medium feature and the capabilities page.
 const MECHANISM: u8 = 0x29;
-/// The MM Capabilities and Mechanical Status mode page.
-pub(super) const CAPABILITIES_PAGE: u8 = 0x2a;
+/// The speed that the drive reports, in kB/s: 48 times that of an audio CD.
+const SPEED: u16 = 48 * 176;
+
+/// A CDB, padded with zeros if it is shorter.
+pub(in super::super) type MmcCdb = [u8; 12];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in super::super) enum Mmc {
@@ -29,50 +35,112 @@ pub(in super::super) enum Mmc {
     GetEventStatusNotification,
     ReadDiscInformation,
     ReadTrackInformation,
+    ReadBufferCapacity,
+    ReadDvdStructure,
+    GetPerformance,
+    MechanismStatus,
+    /// READ(12) with the Streaming bit, which is reserved for a disk.
+    ReadStreaming,
+    ReadCd,
+    ReadCdMsf,
+    /// SEEK(10) or SET READ AHEAD.
+    Position,
+    SetStreaming,
+    /// A speed, a power condition or a persistent prevent, which matter only to a drive with a motor and a button.
+    Mechanical,
 }
 
 impl Mmc {
-    /// The command and its 10-byte CDB, if it is one of these.
-    pub(in super::super) fn parse(cdb: &[u8]) -> Option<(Self, [u8; 10])> {
-        let cdb: [u8; 10] = *cdb.first_chunk()?;
-        let command = match cdb {
-            [0x43, ..] => Self::ReadToc,
-            [0x46, ..] => Self::GetConfiguration,
-            [0x4a, ..] => Self::GetEventStatusNotification,
-            [0x51, ..] => Self::ReadDiscInformation,
-            [0x52, ..] => Self::ReadTrackInformation,
+    /// The command and its CDB, if it is one of these.
+    pub(in super::super) fn parse(given: &[u8]) -> Option<(Self, MmcCdb)> {
+        let cdb: MmcCdb = std::array::from_fn(|at| given.get(at).copied().unwrap_or(0));
+        let command = match cdb[0] {
+            0x1b if matches!(cdb[4] >> 4, 1..=3 | 5) => Self::Mechanical,
+            0x1e if cdb[4] & 0x02 != 0 => Self::Mechanical,
+            0x2b | 0xa7 => Self::Position,
+            0x43 => Self::ReadToc,
+            0x46 => Self::GetConfiguration,
+            0x4a => Self::GetEventStatusNotification,
+            0x51 => Self::ReadDiscInformation,
+            0x52 => Self::ReadTrackInformation,
+            0x5c => Self::ReadBufferCapacity,
+            0xa8 if cdb[10] & 0x80 != 0 => Self::ReadStreaming,
+            0xac => Self::GetPerformance,
+            0xad => Self::ReadDvdStructure,
+            0xb6 => Self::SetStreaming,
+            0xb9 => Self::ReadCdMsf,
+            0xbb => Self::Mechanical,
+            0xbd => Self::MechanismStatus,
+            0xbe => Self::ReadCd,
             _ => return None,
         };
         Some((command, cdb))
     }
 
-    /// Whether the command describes the drive. It then needs no medium, and leaves a unit attention pending.
-    pub(in super::super) const fn is_for_drive(self) -> bool {
+    /// Whether the command leaves a unit attention pending.
+    pub(in super::super) const fn passes_attention(self) -> bool {
         matches!(self, Self::GetConfiguration | Self::GetEventStatusNotification)
+    }
+
+    /// Whether the command concerns the drive, and so needs no medium.
+    pub(in super::super) const fn is_for_drive(self) -> bool {
+        self.passes_attention()
+            || matches!(
+                self,
+                Self::GetPerformance | Self::MechanismStatus | Self::ReadBufferCapacity | Self::Mechanical
+            )
     }
 
     pub(in super::super) fn run(
         self,
-        cdb: [u8; 10],
-        medium: &MediumShape,
+        cdb: MmcCdb,
+        config: &LogicalUnitConfig,
         state: &mut State,
         nexus: NexusId,
     ) -> Outcome {
-        let blocks = u32::try_from(medium.blocks()).unwrap_or(u32::MAX);
-        let allocation_length = u16::from_be_bytes([cdb[7], cdb[8]]);
+        let blocks = u32::try_from(config.medium.blocks()).unwrap_or(u32::MAX);
+        let short = |at: usize| u16::from_be_bytes([cdb[at], cdb[at + 1]]);
+        let long = |at: usize| u32::from(short(at)) << 16 | u32::from(short(at + 2));
         let is_loaded = state.medium != MediumState::Absent;
-        let data = match self {
-            Self::ReadToc => toc(cdb, blocks),
-            Self::GetConfiguration => configuration(cdb, is_loaded.then_some(blocks)),
+        let (data, allocation_length) = match self {
+            Self::ReadToc => (toc(cdb, blocks)?, short(7)),
+            Self::GetConfiguration => (configuration(cdb, is_loaded.then_some(blocks))?, short(7)),
             Self::GetEventStatusNotification => {
                 // An event stays pending until the initiator has room for its descriptor.
-                event_status(cdb, is_loaded, || allocation_length > 4 && state.media_events.remove(&nexus))
+                let take_event = || short(7) > 4 && state.media_events.remove(&nexus);
+                (event_status(cdb, is_loaded, take_event)?, short(7))
             }
-            Self::ReadDiscInformation => disc_information(cdb),
-            Self::ReadTrackInformation => track_information(cdb, blocks),
+            Self::ReadDiscInformation => (disc_information(cdb)?, short(7)),
+            Self::ReadTrackInformation => (track_information(cdb, blocks)?, short(7)),
+            // A drive that does not write has no write buffer.
+            Self::ReadBufferCapacity => (with_length(&[0; 10]), short(7)),
+            Self::ReadDvdStructure => (dvd::structure(cdb, blocks)?, short(8)),
+            Self::GetPerformance => {
+                (performance(cdb, blocks)?, short(8).saturating_mul(16).saturating_add(8))
+            }
+            // The drive is idle, its door is closed, and it is no changer.
+            Self::MechanismStatus => (vec![0; 8], short(8)),
+            Self::ReadStreaming => return sectors::read(config, long(2), long(6), sectors::USER_DATA),
+            Self::ReadCd => {
+                return sectors::read(config, long(2), long(5) & 0x00ff_ffff, sectors::selected(cdb)?);
+            }
+            Self::ReadCdMsf => {
+                let start = lba_of(cdb, 3)?;
+                let count = lba_of(cdb, 6)?.checked_sub(start).ok_or(Sense::invalid_field_in_cdb(6, None))?;
+                return sectors::read(config, start, count, sectors::selected(cdb)?);
+            }
+            Self::Position => return extent(&config.medium, long(2).into(), 1).map(|_| good()),
+            Self::SetStreaming if short(9) != 0 => {
+                return Ok(Next::DataOut { len: short(9).into(), of: PendingDataOut::Ignored });
+            }
+            Self::SetStreaming | Self::Mechanical => return Ok(good()),
         };
-        Ok(Next::Done(data_in(data?, allocation_length.into())))
+        Ok(Next::Done(data_in(data, allocation_length.into())))
     }
+}
+
+fn good() -> Next {
+    Next::Done(Completion::good())
 }
 
 /// Whether a CD-ROM has this command of a disk.
@@ -84,20 +152,19 @@ pub(super) fn shares(info: &OperationInfo) -> bool {
         && !THIRD_PARTY_COPY.contains(&info.opcode)
 }
 
-/// The page from which Linux learns what the drive can do. None of its fields is changeable.
-pub(super) fn capabilities_page(state: &State, changeable: bool) -> [u8; 22] {
-    let mut page = [0; 22];
-    page[..2].copy_from_slice(&[CAPABILITIES_PAGE, 20]);
-    if !changeable {
-        // Reads DVD-ROM, and writes nothing.
-        page[2] = 0x08;
-        page[6] = MECHANISM | u8::from(!state.preventing.is_empty()) << 1;
-        // The maximum and the current speed: 48 times 176 kB/s.
-        for at in [8, 14] {
-            page[at..at + 2].copy_from_slice(&(48 * 176_u16).to_be_bytes());
-        }
+/// The mode pages that only a CD-ROM has. None of their fields is changeable.
+pub(super) fn pages(state: &State) -> [Vec<u8>; 3] {
+    // Power Condition, and Timeout and Protect: no timer is enabled.
+    let unused = |code| [&[code, 10], &[0; 10][..]].concat();
+    // From this page Linux learns what the drive can do: it reads every CD and DVD-ROM, and writes nothing.
+    let mut capabilities = vec![0; 22];
+    capabilities[..3].copy_from_slice(&[0x2a, 20, 0x0f]);
+    capabilities[6] = MECHANISM | u8::from(!state.preventing.is_empty()) << 1;
+    // The maximum and the current speed.
+    for at in [8, 14] {
+        capabilities[at..at + 2].copy_from_slice(&SPEED.to_be_bytes());
     }
-    page
+    [unused(0x1a), unused(0x1d), capabilities]
 }
 
 /// Prefixes `body` with its length in two bytes.
@@ -105,8 +172,8 @@ fn with_length(body: &[u8]) -> Vec<u8> {
     [&u16::try_from(body.len()).unwrap_or(u16::MAX).to_be_bytes(), body].concat()
 }
 
-/// READ TOC/PMA/ATIP: the formatted TOC and the multi-session information.
-fn toc(cdb: [u8; 10], blocks: u32) -> Result<Vec<u8>, Sense> {
+/// READ TOC/PMA/ATIP: the formatted TOC, the multi-session information and, of a CD, the raw TOC.
+fn toc(cdb: MmcCdb, blocks: u32) -> Result<Vec<u8>, Sense> {
     let descriptor = |track: u8, lba: u32| {
         let address = if cdb[1] & 0x02 == 0 { lba.to_be_bytes() } else { msf(lba) };
         // ADR 1, and CONTROL 4: a data track.
@@ -119,6 +186,11 @@ fn toc(cdb: [u8; 10], blocks: u32) -> Result<Vec<u8>, Sense> {
         (0, LEAD_OUT) => descriptor(LEAD_OUT, blocks),
         (0, _) => return Err(Sense::invalid_field_in_cdb(6, None)),
         (1, _) => descriptor(1, 0),
+        (2, 0 | 1) if blocks <= CD_BLOCKS_MAX => {
+            // The first and the last track, the lead-out, and the start of track 1, all in session 1.
+            let points = [(0xa0, [0, 1, 0, 0]), (0xa1, [0, 1, 0, 0]), (0xa2, msf(blocks)), (1, msf(0))];
+            points.map(|(point, address)| [&[1, 0x14, 0, point, 0, 0, 0], &address[..]].concat()).concat()
+        }
         _ => return Err(Sense::invalid_field_in_cdb(2, Some(3))),
     };
     // The first and the last track or session.
@@ -132,8 +204,30 @@ fn msf(lba: u32) -> [u8; 4] {
     [0, seconds / 60, seconds % 60, frames % FRAMES_PER_SECOND].map(|part| part.to_be_bytes()[3])
 }
 
-/// GET CONFIGURATION. `blocks` is `None` without a medium.
-fn configuration(cdb: [u8; 10], blocks: Option<u32>) -> Result<Vec<u8>, Sense> {
+/// The block whose address in minutes, seconds and frames starts at byte `at`.
+fn lba_of(cdb: MmcCdb, at: usize) -> Result<u32, Sense> {
+    let [minutes, seconds, frames] = [0, 1, 2].map(|index| u32::from(cdb[at + index]));
+    let lba = ((minutes * 60 + seconds) * FRAMES_PER_SECOND + frames).checked_sub(PREGAP);
+    lba.ok_or(Sense::illegal_request(Asc::LBA_OUT_OF_RANGE))
+}
+
+/// GET PERFORMANCE, whatever number of descriptors the initiator takes.
+fn performance(cdb: MmcCdb, blocks: u32) -> Result<Vec<u8>, Sense> {
+    const WRITE_SPEEDS: u8 = 3;
+    let (is_write, wants_exceptions) = (cdb[1] & 0x04 != 0, cdb[1] & 0x03 != 0);
+    let speed = u32::from(SPEED);
+    let words = match cdb[10] {
+        // One speed from the first block to the last.
+        0 if !is_write && !wants_exceptions => vec![20, 0, 0, speed, blocks - 1, speed],
+        0 => vec![4, u32::from(is_write) << 25 | u32::from(wants_exceptions) << 24],
+        WRITE_SPEEDS => vec![4, 0],
+        _ => return Err(Sense::invalid_field_in_cdb(10, None)),
+    };
+    Ok(words.into_iter().flat_map(u32::to_be_bytes).collect())
+}
+
+/// GET CONFIGURATION, with the features that the two profiles require. `blocks` is `None` without a medium.
+fn configuration(cdb: MmcCdb, blocks: Option<u32>) -> Result<Vec<u8>, Sense> {
     const CURRENT: u8 = 0x01;
     const ALWAYS: u8 = 0x02 | CURRENT;
     let (profile, blocking) = match blocks {
@@ -143,7 +237,7 @@ fn configuration(cdb: [u8; 10], blocks: Option<u32>) -> Result<Vec<u8>, Sense> {
     };
     let profiles = [PROFILE_DVD_ROM, PROFILE_CD_ROM].map(|it| [0, it, u8::from(it == profile), 0]);
     let random_readable = [CD_BLOCK.to_be_bytes(), [0, blocking, 1, 0]];
-    let features: [(u16, u8, &[[u8; 4]]); 5] = [
+    let features: [(u16, u8, &[[u8; 4]]); 11] = [
         (0x0000, ALWAYS, &profiles),
         // Core: the physical interface is SCSI.
         (0x0001, ALWAYS, &[[0, 0, 0, 1]]),
@@ -152,6 +246,15 @@ fn configuration(cdb: [u8; 10], blocks: Option<u32>) -> Result<Vec<u8>, Sense> {
         // Removable Medium.
         (0x0003, ALWAYS, &[[MECHANISM, 0, 0, 0]]),
         (0x0010, u8::from(blocks.is_some()), &random_readable),
+        // Multi-Read, and CD Read without C2 pointers or CD-Text.
+        (0x001d, u8::from(profile == PROFILE_CD_ROM), &[]),
+        (0x001e, u8::from(profile == PROFILE_CD_ROM), &[[0; 4]]),
+        // DVD Read.
+        (0x001f, u8::from(profile == PROFILE_DVD_ROM), &[]),
+        // Power Management, Timeout, and Real Time Streaming.
+        (0x0100, ALWAYS, &[]),
+        (0x0105, ALWAYS, &[]),
+        (0x0107, u8::from(blocks.is_some()), &[]),
     ];
     let first = u16::from_be_bytes([cdb[2], cdb[3]]);
     let mut body = vec![0, 0, 0, profile];
@@ -173,9 +276,13 @@ fn configuration(cdb: [u8; 10], blocks: Option<u32>) -> Result<Vec<u8>, Sense> {
     Ok([vec![0, 0], with_length(&body)].concat())
 }
 
-/// GET EVENT STATUS NOTIFICATION, for the Media class. `take_event` says whether the medium has changed.
-fn event_status(cdb: [u8; 10], is_loaded: bool, take_event: impl FnOnce() -> bool) -> Result<Vec<u8>, Sense> {
+/// GET EVENT STATUS NOTIFICATION. Only the Media class has events: `take_event` says whether the medium has changed.
+fn event_status(cdb: MmcCdb, is_loaded: bool, take_event: impl FnOnce() -> bool) -> Result<Vec<u8>, Sense> {
+    const OPERATIONAL_CHANGE: u8 = 1;
+    const POWER: u8 = 2;
     const MEDIA: u8 = 4;
+    const CLASSES: u8 = 1 << OPERATIONAL_CHANGE | 1 << POWER | 1 << MEDIA;
+    const ACTIVE: u8 = 1;
     const NO_EVENT_AVAILABLE: u8 = 0x80;
     const NO_CHANGE: u8 = 0;
     const NEW_MEDIA: u8 = 2;
@@ -184,8 +291,11 @@ fn event_status(cdb: [u8; 10], is_loaded: bool, take_event: impl FnOnce() -> boo
     if cdb[1] & 0x01 == 0 {
         return Err(Sense::invalid_field_in_cdb(1, Some(0)));
     }
-    if cdb[4] & 1 << MEDIA == 0 {
-        return Ok(with_length(&[NO_EVENT_AVAILABLE, 1 << MEDIA]));
+    match [MEDIA, OPERATIONAL_CHANGE, POWER].into_iter().find(|class| cdb[4] & 1 << class != 0) {
+        Some(MEDIA) => {}
+        Some(POWER) => return Ok(with_length(&[POWER, CLASSES, NO_CHANGE, ACTIVE, 0, 0])),
+        Some(class) => return Ok(with_length(&[class, CLASSES, NO_CHANGE, 0, 0, 0])),
+        None => return Ok(with_length(&[NO_EVENT_AVAILABLE, CLASSES])),
     }
     // Report only the last change: some kernels answer a removal with an eject, which would hit the new medium.
     let event = match (take_event(), is_loaded) {
@@ -194,11 +304,11 @@ fn event_status(cdb: [u8; 10], is_loaded: bool, take_event: impl FnOnce() -> boo
         (true, false) => MEDIA_REMOVAL,
     };
     // Never report an open tray. Linux would close it at the next `open`, and so undo the operator's eject.
-    Ok(with_length(&[MEDIA, 1 << MEDIA, event, u8::from(is_loaded) << 1, 0, 0]))
+    Ok(with_length(&[MEDIA, CLASSES, event, u8::from(is_loaded) << 1, 0, 0]))
 }
 
 /// READ DISC INFORMATION: the standard information.
-fn disc_information(cdb: [u8; 10]) -> Result<Vec<u8>, Sense> {
+fn disc_information(cdb: MmcCdb) -> Result<Vec<u8>, Sense> {
     if cdb[1] & 0x07 != 0 {
         return Err(Sense::invalid_field_in_cdb(1, Some(2)));
     }
@@ -211,7 +321,7 @@ fn disc_information(cdb: [u8; 10]) -> Result<Vec<u8>, Sense> {
 }
 
 /// READ TRACK INFORMATION. Linux takes the capacity from it, because the TOC's MSF addresses end at 2.3 GB.
-fn track_information(cdb: [u8; 10], blocks: u32) -> Result<Vec<u8>, Sense> {
+fn track_information(cdb: MmcCdb, blocks: u32) -> Result<Vec<u8>, Sense> {
     // The track is selected by one of its blocks, its number or its session.
     match (cdb[1] & 0x03, u32::from_be_bytes([cdb[2], cdb[3], cdb[4], cdb[5]])) {
         (0, lba) if lba < blocks => {}

@@ -131,11 +131,17 @@ pub(super) enum PendingDataOut {
     ModeSelect(mode_select::PendingModeSelect),
     Identifying(identifying::PendingIdentifying),
     Timestamp(timestamp::PendingTimestamp),
-    PortGroups { len: usize },
+    PortGroups {
+        len: usize,
+    },
     Erase(erase::PendingErase),
-    Unmap { len: usize },
+    Unmap {
+        len: usize,
+    },
     PersistentReserve(reserve::PendingOut),
     Copy(third_party_copy::PendingCopy),
+    /// Hints that change nothing.
+    Ignored,
 }
 
 impl PendingDataOut {
@@ -149,7 +155,7 @@ impl PendingDataOut {
             Self::WriteAndVerify(_) => Operation::WriteAndVerify16,
             Self::CompareAndWrite(_) => Operation::CompareAndWrite,
             Self::OrWrite(_) => Operation::OrWrite16,
-            Self::ModeSelect(_) => Operation::ModeSelect10,
+            Self::ModeSelect(_) | Self::Ignored => Operation::ModeSelect10,
             Self::Identifying(_) => Operation::SetIdentifyingInformation,
             Self::Timestamp(_) => Operation::SetTimestamp,
             Self::PortGroups { .. } => Operation::SetTargetPortGroups,
@@ -189,6 +195,7 @@ impl PendingDataOut {
             Self::Unmap { len } => unmap::received(config, len, &data),
             Self::PersistentReserve(pending) => pending.received(&data),
             Self::Copy(pending) => pending.received(&config.medium, &data),
+            Self::Ignored => Ok(Next::Done(Completion::good())),
         }
     }
 }

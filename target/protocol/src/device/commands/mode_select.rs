@@ -5,14 +5,14 @@ use lunkeep_common::scsi::cdb::{Form, ModeSelect};
 use lunkeep_common::scsi::mode::{ModeHeader, Page};
 use lunkeep_common::scsi::{Asc, Sense, Status};
 
-use super::super::config::LogicalUnitConfig;
+use super::super::config::{DeviceType, LogicalUnitConfig};
 use super::super::media::MediaOp;
 use super::super::parameters::{ModeParameters, SavedParameters};
 use super::super::state::{Change, State};
 use super::super::step::Completion;
 use super::super::task_set::Continuation;
 use super::mode_sense::{changeable, pages};
-use super::{Next, Outcome, PendingDataOut};
+use super::{Next, Outcome, PendingDataOut, mmc};
 
 /// A MODE SELECT that waits for its parameter list.
 #[derive(Debug)]
@@ -92,6 +92,13 @@ fn read_pages(state: &State, mut at: usize, mut rest: &[u8]) -> Result<ModeParam
         |at: usize, bit| Sense::invalid_field_in_parameter_list(u16::try_from(at).unwrap_or(u16::MAX), bit);
     let mut values = state.mode;
     while let Some(&first) = rest.first() {
+        if state.device_type == DeviceType::Cd
+            && let Some(unchanged) = mmc::pages(state).into_iter().find(|page| rest.starts_with(page))
+        {
+            at += unchanged.len();
+            rest = &rest[unchanged.len()..];
+            continue;
+        }
         let known = pages(&state.in_force(values));
         let subpage = if first & 0x40 == 0 { 0 } else { rest.get(1).copied().unwrap_or(0) };
         let page = known.iter().find(|page| page.code() == (first & 0x3f, subpage));

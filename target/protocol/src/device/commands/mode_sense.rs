@@ -31,11 +31,17 @@ pub(super) fn mode_sense(
         }
         bytes
     };
-    let mut pages: Vec<u8> =
-        pages(&values).iter().filter(|page| is_selected(&cdb, page)).flat_map(encode).collect();
+    let mut pages = Vec::from_iter(pages(&values).iter().filter(|page| is_selected(&cdb, page)).map(encode));
     let is_cd = state.device_type == DeviceType::Cd;
-    if is_cd && matches!((cdb.page, cdb.subpage), (mmc::CAPABILITIES_PAGE | ALL_PAGES, 0 | ALL_SUBPAGES)) {
-        pages.extend(mmc::capabilities_page(state, cdb.page_control == 0b01));
+    if is_cd && matches!(cdb.subpage, 0 | ALL_SUBPAGES) {
+        for mut page in mmc::pages(state).into_iter().filter(|page| [page[0], ALL_PAGES].contains(&cdb.page))
+        {
+            if cdb.page_control == 0b01 {
+                page[2..].fill(0);
+            }
+            pages.push(page);
+        }
+        pages.sort_by_key(|page| page[0] & ALL_PAGES);
     }
     if pages.is_empty() {
         return Err(unknown_page(&values, &cdb));
@@ -50,7 +56,7 @@ pub(super) fn mode_sense(
         // MMC has no block descriptors.
         block_descriptor: (!cdb.disable_block_descriptors && !is_cd).then_some(descriptor),
     };
-    Ok(Next::Done(data_in(header.encode(cdb.form, &pages), cdb.allocation_length.into())))
+    Ok(Next::Done(data_in(header.encode(cdb.form, &pages.concat()), cdb.allocation_length.into())))
 }
 
 /// The pages in ascending order.

@@ -29,6 +29,8 @@ pub(super) fn start_stop(
         (true, true) if state.medium == MediumState::Absent && !state.preventing.is_empty() => {
             return Err(Sense::illegal_request(Asc::MEDIUM_REMOVAL_PREVENTED));
         }
+        // Closing an empty tray succeeds.
+        (true, true) if !state.can_load => MediumState::Absent,
         // Nothing needs a flush, but this step lets the caller check the medium.
         (true, true) if state.medium == MediumState::Absent => {
             return Ok(Next::Media { op: MediaOp::Flush, then: Continuation::Load });

@@ -10,6 +10,10 @@ const PROFILE: [u8; 10] = [0x46, 0, 0, 0, 0, 0, 0, 0, 8, 0];
 const TOC: [u8; 10] = [0x43, 0, 0, 0, 0, 0, 0, 0, 0xff, 0];
 const DISC: [u8; 10] = [0x51, 0, 0, 0, 0, 0, 0, 0, 0xff, 0];
 const TRACK: [u8; 10] = [0x52, 1, 0, 0, 0, 1, 0, 0, 0xff, 0];
+const STRUCTURE: [u8; 12] = [0xad, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0, 0];
+/// Two sectors from LBA 16, with their user data.
+const READ_CD: [u8; 12] = [0xbe, 0, 0, 0, 0, 16, 0, 0, 2, 0x10, 0, 0];
+const DVD_BLOCKS: u64 = 0x20_0000;
 
 /// A drive with two nexuses, whose image has `blocks` of a CD-ROM and a partial one.
 fn drive(blocks: u64) -> Bench {
@@ -19,7 +23,7 @@ fn drive(blocks: u64) -> Bench {
     bench
 }
 
-fn with(mut cdb: [u8; 10], changes: &[(usize, u8)]) -> [u8; 10] {
+fn with<const N: usize>(mut cdb: [u8; N], changes: &[(usize, u8)]) -> [u8; N] {
     changes.iter().for_each(|&(at, value)| cdb[at] = value);
     cdb
 }
@@ -87,20 +91,115 @@ fn disc_has_one_data_track() {
 fn configuration_follows_the_medium() {
     assert_eq!(good(drive(360_001).run(&PROFILE))[7], 0x10);
     let mut bench = drive(360_000);
-    assert_eq!(good(bench.run(&PROFILE)), [0, 0, 0, 52, 0, 0, 0, 0x08]);
+    assert_eq!(good(bench.run(&PROFILE)), [0, 0, 0, 80, 0, 0, 0, 0x08]);
     let one = |code| with(PROFILE, &[(1, 2), (3, code), (8, 0xff)]);
     assert_eq!(good(bench.run(&one(0)))[8..], [0, 0, 3, 8, 0, 0x10, 0, 0, 0, 0x08, 1, 0]);
     assert_eq!(good(bench.run(&one(0x10)))[8..], [0, 0x10, 1, 8, 0, 0, 8, 0, 0, 1, 1, 0]);
     assert_eq!(good(bench.run(&one(0x20))), [0, 0, 0, 4, 0, 0, 0, 0x08]);
     good(bench.run(&EJECT));
-    assert_eq!(good(bench.run(&PROFILE)), [0, 0, 0, 52, 0, 0, 0, 0]);
-    assert_eq!(good(bench.run(&with(PROFILE, &[(1, 1)])))[3], 40);
+    assert_eq!(good(bench.run(&PROFILE)), [0, 0, 0, 80, 0, 0, 0, 0]);
+    assert_eq!(good(bench.run(&with(PROFILE, &[(1, 1)])))[3], 48);
+}
+
+/// The commands and mode pages that MMC requires of a feature.
+fn commands_of(feature: u16) -> Vec<Vec<u8>> {
+    let page = |code| vec![0x5a, 0, code, 0, 0, 0, 0, 0, 0xff, 0];
+    let event = |class| with(MEDIA_EVENT, &[(4, class)]).to_vec();
+    let long = |opcode, changes: &[_]| with(with([0; 12], &[(0, opcode)]), changes).to_vec();
+    match feature {
+        0x0000 | 0x0001 => vec![PROFILE.into()],
+        0x0002 => vec![event(0x02), vec![0x1e, 0, 0, 0, 3, 0], vec![0x1e, 0, 0, 0, 2, 0]],
+        0x0003 => vec![long(0xbd, &[(9, 8)]), LOAD.into()],
+        0x0010 => vec![read_cdb(Form::Ten, 0, 1).to_vec(), page(0x01)],
+        0x001d => vec![READ_CD.into(), DISC.into(), TRACK.into()],
+        0x001e => vec![READ_CD.into(), long(0xb9, &[(4, 2), (7, 3), (9, 0x10)]), with(TOC, &[(2, 2)]).into()],
+        0x001f => [0x00, 0x01, 0x04, 0xff].map(|format| with(STRUCTURE, &[(7, format)]).into()).into(),
+        0x0100 => vec![event(0x04), vec![0x1b, 0, 0, 0, 0x30, 0], page(0x1a)],
+        0x0105 => vec![page(0x1d)],
+        0x0107 => {
+            vec![long(0xac, &[(9, 1)]), long(0xa8, &[(9, 1), (10, 0x80)]), long(0xa7, &[]), long(0xb6, &[])]
+        }
+        _ => panic!("feature {feature:04x}"),
+    }
+}
+
+#[test]
+fn each_profile_has_its_features_and_their_commands() {
+    for (blocks, own) in [(100, &[0x1d, 0x1e][..]), (DVD_BLOCKS, &[0x1f])] {
+        let mut bench = drive(blocks);
+        let current = good(bench.run(&with(PROFILE, &[(1, 1), (8, 0xff)])));
+        let starts = std::iter::successors(Some(8), |at| Some(at + 4 + usize::from(*current.get(at + 3)?)));
+        let codes = starts.filter_map(|at| Some(u16::from_be_bytes(*current.get(at..)?.first_chunk()?)));
+        let features = Vec::from_iter(codes);
+        assert_eq!(features, [&[0, 1, 2, 3, 0x10], own, &[0x100, 0x105, 0x107]].concat());
+        for cdb in features.into_iter().flat_map(commands_of) {
+            assert_eq!(bench.run(&cdb).status, Status::Good, "{cdb:02x?}");
+        }
+    }
+}
+
+#[test]
+fn only_a_dvd_has_structures() {
+    let physical = good(drive(DVD_BLOCKS).run(&STRUCTURE));
+    assert_eq!(physical[..16], [8, 2, 0, 0, 1, 0x0f, 1, 0, 0, 3, 0, 0, 0, 0x22, 0xff, 0xff]);
+    assert_eq!(physical.len(), 2052);
+    assert_eq!(sense(drive(100).run(&STRUCTURE)), illegal(Asc::INCOMPATIBLE_MEDIUM_FORMAT));
+    for change in [(1, 1), (6, 1), (7, 2)] {
+        assert_eq!(sense(drive(DVD_BLOCKS).run(&with(STRUCTURE, &[change]))).asc, Asc::INVALID_FIELD_IN_CDB);
+    }
+}
+
+#[test]
+fn read_cd_returns_the_selected_fields() {
+    let mut bench = drive(100);
+    assert_eq!(good(bench.run(&READ_CD)).len(), 4096);
+    assert_eq!(bench.ops, [MediaOp::Read { offset: 16 * 2048, len: 4096 }]);
+    assert_eq!(good(bench.run(&with(READ_CD, &[(9, 0x20)]))), [0, 2, 0x16, 1, 0, 2, 0x17, 1]);
+    assert_eq!(good(bench.run(&with(READ_CD, &[(9, 0xf8)]))).len(), 2 * 2352);
+    for (change, asc) in [
+        ((1, 0x04), Asc::ILLEGAL_MODE_FOR_TRACK),
+        ((5, 99), Asc::LBA_OUT_OF_RANGE),
+        ((9, 0x90), Asc::INVALID_FIELD_IN_CDB),
+        ((10, 1), Asc::INVALID_FIELD_IN_CDB),
+    ] {
+        assert_eq!(sense(bench.run(&with(READ_CD, &[change]))).asc, asc);
+    }
+}
+
+/// The conditions of ECMA-130 §14.3 and annex A.
+#[test]
+fn raw_sector_passes_its_checks() {
+    let data = Vec::from_iter((0..2048_u32).map(|at| (at * at / 7).to_le_bytes()[0]));
+    let sector = super::super::commands::mmc::sectors::encode(16, &data, &(0..2352));
+    assert_eq!((&sector[10..16], &sector[16..2064]), (&[0xff, 0, 0, 2, 0x16, 1][..], &data[..]));
+    // (x¹⁶ + x¹⁵ + x² + 1)(x¹⁶ + x² + x + 1) divides the bits up to the end of the EDC.
+    let bits = sector[..2068].iter().flat_map(|byte| (0..8).map(move |bit| u64::from(byte >> bit & 1)));
+    assert_eq!(bits.fold(0, |rest, bit| (rest << 1 | bit) ^ ((rest >> 31) * 0x1_8001_801b)), 0);
+    let columns = (0..43).map(|n| Vec::from_iter((0..26).map(|m| 43 * m + n)));
+    let diagonal =
+        |n: usize| (0..43).map(move |m| (44 * m + 43 * n) % 1118).chain([1118 + n, 1144 + n]).collect();
+    for words in columns.chain((0..26).map(diagonal)) {
+        for half in [12, 13] {
+            let bytes = words.iter().map(|word| sector[half + 2 * word]);
+            let sums =
+                bytes.fold((0, 0), |(a, b): (u8, u8), byte| (a ^ byte, b << 1 ^ ((b >> 7) * 0x1d) ^ byte));
+            assert_eq!(sums, (0, 0), "{words:?}");
+        }
+    }
+}
+
+#[test]
+fn drive_that_starts_empty_has_nothing_to_load() {
+    let mut bench = drive(100);
+    bench.unit.start_empty();
+    good(bench.run(&LOAD));
+    assert_eq!(sense(bench.run(&TOC)).asc, Asc::MEDIUM_NOT_PRESENT);
 }
 
 #[test]
 fn capabilities_page_shows_the_lock() {
     let (mut bench, page) = (drive(100), [0x1a, 0, 0x2a, 0, 11, 0]);
-    assert_eq!(good(bench.run(&page))[3..], [0, 0x2a, 20, 0x08, 0, 0, 0, 0x29]);
+    assert_eq!(good(bench.run(&page))[3..], [0, 0x2a, 20, 0x0f, 0, 0, 0, 0x29]);
     good(bench.run(&[0x1e, 0, 0, 0, 1, 0]));
     assert_eq!(good(bench.run(&page))[10], 0x2b);
 }
@@ -108,11 +207,12 @@ fn capabilities_page_shows_the_lock() {
 #[test]
 fn each_nexus_gets_the_last_media_event_once() {
     let mut bench = drive(100);
-    let event = |code, status| vec![0, 6, 4, 0x10, code, status, 0, 0];
+    let event = |code, status| vec![0, 6, 4, 0x16, code, status, 0, 0];
     assert_eq!(good(bench.run(&MEDIA_EVENT)), event(0, 2));
     bench.unit.eject(false).unwrap();
     // Neither another class nor the header alone takes the event.
-    assert_eq!(good(bench.run(&with(MEDIA_EVENT, &[(4, 0x02)]))), [0, 2, 0x80, 0x10]);
+    assert_eq!(good(bench.run(&with(MEDIA_EVENT, &[(4, 0x40)]))), [0, 2, 0x80, 0x16]);
+    assert_eq!(good(bench.run(&with(MEDIA_EVENT, &[(4, 0x04)]))), [0, 6, 2, 0x16, 0, 1, 0, 0]);
     good(bench.run(&with(MEDIA_EVENT, &[(8, 4)])));
     assert_eq!([(); 2].map(|()| good(bench.run(&MEDIA_EVENT))), [event(3, 0), event(0, 0)]);
     good(bench.run(&LOAD));

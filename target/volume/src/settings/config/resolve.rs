@@ -410,35 +410,20 @@ self.parsed(same_as).map(LunSource::SameAs)
         }
     }
 
-    /// Checks that every `same_as` names an image LUN of another target, and that no target refers to the
-    /// same LUN twice.
+    /// Checks that every `same_as` names an image LUN.
     fn references(&mut self, tables: &[Target], targets: &[TargetSpec]) {
-        for (table, target) in tables.iter().zip(targets) {
-            let mut named: Vec<LunAddress> = Vec::new();
+        for table in tables {
             for same_as in table.lun.iter().filter_map(|lun| lun.get_ref().same_as.as_ref()) {
                 let Ok(address) = same_as.get_ref().parse::<LunAddress>() else { continue };
                 let other = targets.iter().find(|other| other.name.as_ref() == Some(&address.target));
-                let (message, help) = match other.map(|other| (other, other.luns.get(&address.number))) {
+                let (message, help) = match other.map(|other| other.luns.get(&address.number)) {
                     None => (format!("there is no target {}", address.target), "write TARGET/NUMBER"),
-                    Some((other, _)) if other.name == target.name => (
-                        "this is a LUN of the same target".into(),
-                        "an initiator would see it as two disks: remove it",
-                    ),
-                    Some((_, None)) => {
-                        (format!("target {} has no LUN {}", address.target, address.number), "")
-                    }
-                    Some((_, Some(LunSource::SameAs(origin)))) => (
+                    Some(None) => (format!("target {} has no LUN {}", address.target, address.number), ""),
+                    Some(Some(LunSource::SameAs(origin))) => (
                         format!("LUN {address} is itself the same as {origin}"),
                         "name the LUN that has a `path`",
                     ),
-                    Some(_) if named.contains(&address) => (
-                        format!("this target exports {address} twice"),
-                        "an initiator would see it as two disks: remove one",
-                    ),
-                    Some(_) => {
-                        named.push(address);
-                        continue;
-                    }
+                    Some(_) => continue,
                 };
                 self.problem(same_as.span(), message, help);
             }

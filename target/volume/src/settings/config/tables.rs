@@ -175,9 +175,11 @@ pub struct Limits {
     pub error_recovery_level: Option<At<u32>>,
     /// Time to complete a login. Values: seconds. Default: 15.
     pub login_timeout: Option<At<u32>>,
-    /// Idle time before the target pings an initiator. Values: seconds. Default: 30; gateways 2.
+    /// Silence before the target probes an initiator: with a ping if it waits for data or an acknowledgement,
+    /// and otherwise with TCP keepalives, which an idle program need not answer.
+    /// Values: seconds. Default: 30; gateways 2.
     pub ping_interval: Option<At<u32>>,
-    /// Time to answer a ping before the connection is closed. Above error recovery level 0, the ping is tried
+    /// Time to answer the probe before the connection is closed. Above error recovery level 0, a ping is tried
     /// three times.
     /// Values: seconds. Default: 15; gateways 2.
     pub ping_timeout: Option<At<u32>>,
@@ -223,6 +225,10 @@ pub struct Target {
     /// What a login gets that matches no entry: `"allow"`, `"read-only"` or `"deny"`.
     /// Default: `"deny"` with an entry, else `"allow"` with `chap` or `allow_from`, else only this host.
     pub others: Option<At<String>>,
+    /// Make all logins of an initiator name one port, so that a [QEMU guest](../operating/qemu.md#keep-a-reservation)
+    /// keeps its registration. Default: `false`.
+    #[serde(default)]
+    pub one_port_per_name: bool,
     /// The keys that it offers at login.
     pub login: Option<At<LoginKeys>>,
     /// If present, only these addresses may log in or discover the target: `["192.0.2.0/24", "2001:db8::7"]`.
@@ -264,7 +270,7 @@ pub struct Lun {
     pub number: Option<At<u16>>,
     /// An image, device, `rbd:POOL/IMAGE` or NBD URL. A LUN needs `path` or `same_as`.
     pub path: Option<At<String>>,
-    /// In place of `path`: `TARGET/NUMBER` of another target's LUN. Initiators see one disk with several
+    /// In place of `path`: `TARGET/NUMBER` of another LUN. Initiators see one disk with several
     /// paths; access rules stay separate.
     pub same_as: Option<At<String>>,
     /// The options, with their values as text.

@@ -351,7 +351,7 @@ fn resolve(lun: &PreparedLun, wanted: LunSpec, is_there: bool) -> Result<LunSpec
     let read_only =
         wanted.read_only || lun.read_only.load(Ordering::Relaxed) || !lun.folder.is_authoritative();
     if path != now.path {
-        return Ok(LunSpec { path, read_only, ..wanted });
+        return Ok(LunSpec { path, read_only, device_type: now.device_type, ..wanted });
     }
     // The same path is being inserted again, so keep the current options unless `wanted` overrides them.
     let format = wanted.format.or(now.format.filter(|_| is_there));
@@ -514,7 +514,6 @@ fn open_other(
         images::open_file(&spec, file, access, parents)
     });
     let open = open?;
-    sector_size::check_type(&spec.path, lun.properties().device_type, open.disk.geometry())?;
     images::verify(&open, parents)?;
     dependents.forget_gone().inspect(|warning| tracing::warn!("{warning}"));
     record_chain(&open.file, open.disk.chain_depth(), open.format, parents);

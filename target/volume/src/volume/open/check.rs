@@ -1,6 +1,5 @@
 //! A dry run of opening LUNs, which creates and changes nothing. Images are locked for its duration.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -179,15 +178,12 @@ pub(super) fn same_as_of(
     spec: &ServeSpec,
     names: &[Option<IscsiName>],
 ) -> impl Iterator<Item = Result<(Slot, Slot), PrepareError>> {
-    let mut used = BTreeSet::new();
     sources_of(spec).filter_map(move |(slot, source)| {
         let LunSource::SameAs(address) = source else { return None };
         let number = address.number;
-        let origin = names.iter().position(|name| name.as_ref() == Some(&address.target)).filter(|&origin| {
-            origin != slot.target
-                && matches!(spec.targets[origin].luns.get(&number), Some(LunSource::Image(_)))
-                && used.insert((slot.target, origin, number))
-        });
+        let origin = names.iter().position(|name| name.as_ref() == Some(&address.target));
+        let origin =
+            origin.filter(|&at| matches!(spec.targets[at].luns.get(&number), Some(LunSource::Image(_))));
         Some(origin.map(|target| (slot, Slot { target, number })).ok_or_else(|| PrepareError::SameAs {
             place: place_of(&spec.targets[slot.target], slot.number),
             named: address.clone(),

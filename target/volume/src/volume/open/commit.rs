@@ -8,9 +8,9 @@ use twox_hash::XxHash64;
 use parking_lot::Mutex;
 
 use super::inspect::Locks;
-use super::sector_size;
 use super::server_config::unit_config;
 use super::{Opener, log_close};
+use super::sector_size;
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::device::Properties;
@@ -135,7 +135,6 @@ impl Opener<'_> {
         );
         let mut settle = || -> Result<_, PrepareError> {
             sector_size::check_physical(settings, disk.geometry())?;
-            sector_size::check_type(&spec.path, settings.device_type, disk.geometry())?;
             let random = getrandom::u64().map_err(PrepareError::Random)?.to_be_bytes();
             let state = if plan.shares_image {
                 LunFolder::settle_further_reader(self.state, &spec.path, place, random)?

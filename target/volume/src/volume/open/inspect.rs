@@ -51,7 +51,7 @@ pub(super) fn lun(
         return Ok((found, Locks::default()));
     }
     // Until the image is locked, another server can add a fence.
-    let file = HostFile::open(path, access).map_err(ImageError::from)?;
+    let file = images::open_host_file(&settings.image(), access).map_err(ImageError::from)?;
     let mut found = disk(path, state, access)?;
     let mut locks =
         Locks { file: Some(images::still_named(file).map_err(ImageError::from)?), ..Locks::default() };

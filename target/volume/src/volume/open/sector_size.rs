@@ -9,7 +9,6 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 use crate::backend::file::HostFileError;
-use crate::device::DeviceType;
 use crate::image::raw::USUAL_BLOCK;
 use crate::image::{Access, DiskFormat, Format, Geometry};
 use crate::settings::lun::LunSettings;
@@ -58,21 +57,6 @@ pub(crate) fn check_physical(lun: &LunSettings, geometry: Geometry) -> Result<()
         "physical_block={physical} is less than its logical block size of {logical} bytes; omit the option"
     ));
     Err(HostFileError::Io { path: lun.path.clone(), source }.into())
-}
-
-/// Refuses an image that cannot be read in the blocks of a CD-ROM, if it is to be the medium of one.
-pub(crate) fn check_type(path: &Path, device_type: DeviceType, image: Geometry) -> Result<(), ImageError> {
-    let reason = match device_type.logical_block() {
-        Some(block) if image.logical_block > block => format!(
-            "its blocks of {} bytes are larger than those of a CD-ROM; use a raw image with 512-byte blocks",
-            image.logical_block
-        ),
-        Some(block) if image.size < block.into() => {
-            format!("it is smaller than one CD-ROM block of {block} bytes; use an ISO image")
-        }
-        _ => return Ok(()),
-    };
-    Err(HostFileError::Io { path: path.into(), source: io::Error::other(reason) }.into())
 }
 
 /// The sector size of a raw LUN on the block device at `path`, if none is recorded. `None` for other files.

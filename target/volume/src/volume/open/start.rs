@@ -303,13 +303,12 @@ impl<'a> Start<'a> {
         for (lun, error) in errors {
             let (mut addresses, mut origin) = (Vec::new(), None);
             for (target, own) in targets.iter_mut().zip(&spec.targets) {
-                let Some((&number, _)) = target.luns.iter().find(|(_, it)| Arc::ptr_eq(it, &lun)) else {
-                    continue;
-                };
-                target.luns.remove(&number);
-                addresses.push(LunAddress { target: target.name.clone(), number });
-                if matches!(own.luns.get(&number), Some(LunSource::Image(_))) {
-                    origin = Some((own, number));
+                for (number, _) in target.luns.clone().into_iter().filter(|(_, it)| Arc::ptr_eq(it, &lun)) {
+                    target.luns.remove(&number);
+                    addresses.push(LunAddress { target: target.name.clone(), number });
+                    if matches!(own.luns.get(&number), Some(LunSource::Image(_))) {
+                        origin = Some((own, number));
+                    }
                 }
             }
             // A LUN that targets share can be listed twice.
@@ -430,7 +429,9 @@ fn keep_numbers(targets: &[PreparedTarget]) -> Vec<String> {
     // thread updates each record.
     let mut units: BTreeMap<_, Vec<_>> = BTreeMap::new();
     luns.for_each(|(target, (number, lun))| units.entry(lun.naa).or_default().push((target, *number, lun)));
-    let notes = parallel_map(units.into_values().collect(), |exports| {
+    let notes = parallel_map(units.into_values().collect(), |mut exports| {
+        // A disk with several LUNs in one target is recorded under the first.
+        exports.dedup_by_key(|(target, ..)| &target.name);
         exports
             .into_iter()
             .filter_map(|(target, number, lun)| lun.keep_number(&target.name, number))

@@ -135,7 +135,7 @@ fn invalid_same_as_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let own = [(Some(A), &["a.raw,size=1M"][..]), (Some(B), &["b.raw,size=1M"][..])];
     drop(open_all(&spec(folder.path(), &own)).unwrap());
-    for named in ["iqn.2026-11.org.example:a/0", "iqn.2026-11.org.example:b/1", "iqn.2026-11.org.example:c/0"]
+    for named in ["iqn.2026-11.org.example:a/3", "iqn.2026-11.org.example:b/1", "iqn.2026-11.org.example:c/0"]
     {
         let error = error(&with_same(spec(folder.path(), &own), named));
         assert!(error.contains("LUN 3 of iqn.2026-11.org.example:a") && error.contains(named), "{error}");
