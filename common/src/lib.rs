@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | 2 | [`login`], [`window`] | Protocol state that both sides share |
 //! | 1 | [`pdu`], [`text`], [`scsi`], [`claim_format`] | Encoding and decoding |
-//! | 0 | [`serial`], [`name`], [`limits`], [`config`] | Sequence numbers, names, limits, user input |
+//! | 0 | [`serial`], [`name`], [`limits`], [`config`], [`deviation`] | Sequence numbers, names, limits, user input, peers' mistakes |
 //!
 //! The crate uses no sockets, files, clocks, threads or randomness. Random bytes and the time are arguments.
 
@@ -19,6 +19,7 @@
 pub mod claim_format;
 pub mod compare;
 pub mod config;
+pub mod deviation;
 pub mod disk_format;
 pub mod limits;
 pub mod login;

@@ -4,23 +4,25 @@
 //! Each side may originate any key that the key table allows. A [`Negotiation`] replies to the peer's keys,
 //! checks the replies to its own, and stores the results. It is independent of how the text is transported.
 //!
-//! Each side sends a key at most once (RFC 7143 §6.3). A reply that the key's rule does not allow is an
-//! error. FirstBurstLength never ends up above MaxBurstLength.
+//! We send a key at most once (RFC 7143 §6.3). A peer's mistake is an error only if the two sides could then
+//! disagree about a result that matters; the rest are [`Deviation`]s. No result exceeds our offer, and
+//! FirstBurstLength never ends up above MaxBurstLength.
 //!
 //! Identity and authentication keys are passed on uninterpreted, through [`Negotiation::declared`] and
 //! [`Received::authentication`].
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
 use super::offer::ValidOffer;
 use super::parameters::{ConnectionParameters, SessionParameters, TaskReporting};
 use super::rules::{IRRELEVANT, NOT_UNDERSTOOD, Outcome, REJECT, Reply, Rule};
+use crate::deviation::{Deviation, Deviations};
 use crate::limits::DATA_SEGMENT_LEN_DEFAULT;
-use crate::text::grammar::number;
+use crate::text::grammar::{list, number};
 use crate::text::keys::{Form, KEYS, Key, KeyRow, Kind, Phase, Role, Use};
 use crate::text::pairs::{Pair, Pairs};
 
-/// A negotiation error. A target reports all of them as status 0200, Initiator Error.
+/// A negotiation error, or the detail of a [`Deviation`]. A target's status for it is 0200, Initiator Error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NegotiationError {
     /// The peer sent a key twice.
@@ -124,8 +126,8 @@ pub struct Negotiation {
     offer: ValidOffer,
     discovery: bool,
     leading: bool,
-    /// Keys that the peer sent, including unknown ones.
-    received: HashSet<String>,
+    /// Keys that the peer sent, including unknown ones, with its value and our answer.
+    received: HashMap<String, Vec<String>>,
     /// Keys that we offered and that have no reply yet, with the offered values.
     outstanding: BTreeMap<Key, String>,
     /// Results of negotiated keys.
@@ -134,6 +136,8 @@ pub struct Negotiation {
     declared: BTreeMap<Key, String>,
     /// Whether we declared our MaxRecvDataSegmentLength.
     declared_ours: bool,
+    /// The peer's deviations.
+    pub deviations: Deviations,
 }
 
 impl Negotiation {
@@ -146,12 +150,28 @@ impl Negotiation {
             offer,
             discovery: false,
             leading: true,
-            received: HashSet::new(),
+            received: HashMap::new(),
             outstanding: BTreeMap::new(),
             results: BTreeMap::new(),
             declared: BTreeMap::new(),
             declared_ours: false,
+            deviations: Deviations::default(),
         }
+    }
+
+    /// Replaces our offer. Call it before any key is sent or received.
+    pub(super) fn set_offer(&mut self, offer: ValidOffer) {
+        self.offer = offer;
+    }
+
+    /// Whether our offer asks to refuse deviations.
+    pub(super) const fn is_strict(&self) -> bool {
+        self.offer.is_strict
+    }
+
+    /// Lets the peer send a key again, as if for the first time.
+    pub(super) fn forget(&mut self, key: Key) {
+        self.received.remove(key.name());
     }
 
     /// Marks the session as a discovery session, so that keys that do not apply are answered Irrelevant.
@@ -166,9 +186,13 @@ impl Negotiation {
     }
 
     /// Returns our MaxRecvDataSegmentLength declaration on the first call, and nothing afterwards.
+    ///
+    /// A target leaves the default unsaid, as tgt does: some clients mistake it for their own limit.
     pub fn declare(&mut self) -> Pairs {
         let mut pairs = Pairs::new();
-        if !std::mem::replace(&mut self.declared_ours, true) {
+        let is_implied =
+            self.role == Role::Target && self.offer.max_recv_data_segment_length == DATA_SEGMENT_LEN_DEFAULT;
+        if !std::mem::replace(&mut self.declared_ours, true) && !is_implied {
             pairs.push(Key::MaxRecvDataSegmentLength, self.offer.max_recv_data_segment_length.to_string());
         }
         pairs
@@ -213,6 +237,9 @@ impl Negotiation {
         let order = text.iter().filter(|pair| !bounded(pair)).chain(text.iter().filter(bounded));
         for pair in order {
             if let Some(answer) = self.receive_pair(phase, pair, &mut received.authentication)? {
+                if let Some(values) = self.received.get_mut(&pair.name) {
+                    values.push(answer.clone());
+                }
                 answers.insert(pair.name.as_str(), answer);
             }
         }
@@ -248,12 +275,8 @@ impl Negotiation {
     /// Returns the negotiated parameters.
     ///
     /// # Errors
-    /// Fails if one of our keys has no reply, or if the results are unacceptable to this side.
-    pub fn finish(&self) -> Result<(SessionParameters, ConnectionParameters), NegotiationError> {
-        if let Some(key) = self.open_key() {
-            let offered = self.outstanding.get(&key).cloned().unwrap_or_default();
-            return Err(NegotiationError::Unanswered { peer: self.role.peer(), key, offered });
-        }
+    /// Fails if a digest that this side requires was not agreed.
+    pub fn finish(&mut self) -> Result<(SessionParameters, ConnectionParameters), NegotiationError> {
         let mut session = SessionParameters::default();
         let mut connection = ConnectionParameters::default();
         for row in KEYS {
@@ -261,24 +284,31 @@ impl Negotiation {
             if !self.is_relevant(row) {
                 continue;
             }
-            let unanswered = self.outstanding.contains_key(&row.key).then_some(match rule {
-                Rule::And(ours) | Rule::Or(ours) => Outcome::Boolean(ours),
-                _ => Outcome::Unchanged,
-            });
-            match self.results.get(&row.key).or(unanswered.as_ref()) {
-                None | Some(Outcome::Unchanged) => require_default(row, &rule)?,
-                Some(Outcome::Boolean(value)) => store_boolean(row.key, *value, &mut session),
-                Some(Outcome::Number(value)) => store_number(row.key, *value, &mut session),
-                Some(Outcome::Choice(value)) => store_choice(row.key, value, &mut session, &mut connection),
+            if self.outstanding.contains_key(&row.key) && !rule.answer_is_optional() {
+                let error = NegotiationError::Unanswered {
+                    peer: self.role.peer(),
+                    key: row.key,
+                    offered: rule.offered(),
+                };
+                self.deviations.note(Deviation::NoAnswer, error);
+            }
+            let outcome = match self.results.get(&row.key) {
+                None | Some(Outcome::Unchanged) => self.without_agreement(row, &rule)?,
+                Some(outcome) => outcome.clone(),
+            };
+            match outcome {
+                Outcome::Unchanged => {}
+                Outcome::Boolean(value) => store_boolean(row.key, value, &mut session),
+                Outcome::Number(value) => store_number(row.key, value, &mut session),
+                Outcome::Choice(value) => store_choice(row.key, value, &mut session, &mut connection),
             }
         }
         if session.first_burst_length > session.max_burst_length {
             let (first, max) = (session.first_burst_length, session.max_burst_length);
             if matches!(self.results.get(&Key::FirstBurstLength), Some(Outcome::Number(_))) {
-                return Err(NegotiationError::FirstBurstTooLong { first, max });
+                self.deviations
+                    .note(Deviation::BurstLength, NegotiationError::FirstBurstTooLong { first, max });
             }
-            // Only MaxBurstLength was negotiated, and it is below the default FirstBurstLength, so clamp
-            // FirstBurstLength.
             session.first_burst_length = max;
         }
         if session.error_recovery_level > 0 && session.data_sequence_in_order {
@@ -292,6 +322,18 @@ impl Negotiation {
         Ok((session, connection))
     }
 
+    /// The result of a key for which no value was agreed: its default if we accept that, and else our value.
+    fn without_agreement(&mut self, row: &KeyRow, rule: &Rule) -> Result<Outcome, NegotiationError> {
+        let Err(error) = require_default(row, rule) else { return Ok(Outcome::Unchanged) };
+        if matches!(rule, Rule::List(_)) {
+            return Err(error);
+        }
+        if !rule.answer_is_optional() {
+            self.deviations.note(Deviation::NoAnswer, error);
+        }
+        Ok(rule.respond(row, &rule.offered()).outcome)
+    }
+
     /// Processes one pair and returns the value to reply with, if any.
     fn receive_pair(
         &mut self,
@@ -301,23 +343,34 @@ impl Negotiation {
     ) -> Result<Option<String>, NegotiationError> {
         let peer = self.role.peer();
         let key = Key::from_name(&pair.name);
-        let repeatable = phase == Phase::FullFeature && key.is_some_and(|key| key.row().repeatable());
-        if !self.received.insert(pair.name.clone()) && !repeatable && key != Some(Key::TargetAddress) {
-            return Err(NegotiationError::Repeated { peer, key: pair.name.clone() });
-        }
         let is_answer = key.is_some_and(|key| self.outstanding.contains_key(&key));
         let reserved = matches!(pair.value.as_str(), REJECT | NOT_UNDERSTOOD | IRRELEVANT);
         if reserved && !is_answer && !key.is_some_and(is_authentication) {
             let (key, value) = (pair.name.clone(), pair.value.clone());
-            return Err(NegotiationError::AnswerToNothing { peer, key, value });
+            self.deviations
+                .note(Deviation::BadAnswer, NegotiationError::AnswerToNothing { peer, key, value });
+            return Ok(None);
+        }
+        if let Some(key) = key
+            && !is_answer
+            && !key.row().used_by(peer).is_some_and(|when| when.allows(phase))
+        {
+            self.deviations.note(Deviation::MisplacedKey, NegotiationError::Misplaced { peer, key, phase });
+            match key.row().kind {
+                // Heed the peer's limit whenever it is declared.
+                _ if key == Key::MaxRecvDataSegmentLength => {}
+                Kind::Declaration(_) => return Ok(None),
+                _ if is_authentication(key) => return Ok(None),
+                // The peer may offer the key again in its proper place.
+                _ => return Ok(Some(NOT_UNDERSTOOD.into())),
+            }
+        }
+        if self.is_repetition(phase, key, pair)? {
+            return Ok(None);
         }
         // Reply `NotUnderstood` to unknown keys and private extensions (RFC 7143 §6.2, §13.22).
         let Some(key) = key else { return Ok(Some(NOT_UNDERSTOOD.into())) };
         let row = key.row();
-        let allowed = |when: Option<Use>| when.is_some_and(|when| when.allows(phase));
-        if !(is_answer || allowed(row.used_by(peer))) {
-            return Err(NegotiationError::Misplaced { peer, key, phase });
-        }
         if is_authentication(key) {
             check_len(peer, row, &pair.value)?;
             authentication.push((key, pair.value.clone()));
@@ -327,11 +380,40 @@ impl Negotiation {
             return self.conclude(row, offered, &pair.value).map(|()| None);
         }
         match row.kind {
-            Kind::Declaration(form) => self.take_declaration(row, form, &pair.value).map(|()| None),
+            Kind::Declaration(form) => {
+                self.take_declaration(row, form, &pair.value);
+                Ok(None)
+            }
             Kind::Obsolete { answer } => Ok(Some(answer.into())),
             _ if !self.is_relevant(row) => Ok(Some(IRRELEVANT.into())),
             _ => Ok(Some(self.respond(row, &pair.value)?)),
         }
+    }
+
+    /// Records that the peer sent a key, and returns whether to ignore it as a repetition. Fails if it
+    /// contradicts an earlier value, because we cannot know by which of the two the peer will act.
+    fn is_repetition(
+        &mut self,
+        phase: Phase,
+        key: Option<Key>,
+        pair: &Pair,
+    ) -> Result<bool, NegotiationError> {
+        let Some(earlier) = self.received.get(&pair.name) else {
+            self.received.insert(pair.name.clone(), vec![pair.value.clone()]);
+            return Ok(false);
+        };
+        if key == Some(Key::TargetAddress) || key == Some(Key::TargetName) && phase == Phase::FullFeature {
+            return Ok(false);
+        }
+        let error = NegotiationError::Repeated { peer: self.role.peer(), key: pair.name.clone() };
+        let is_ignored = match key.map(|key| (key, key.row().kind)) {
+            Some((_, Kind::Declaration(Form::Text { .. } | Form::Number { .. }))) => false,
+            None | Some((Key::AuthMethod, _)) => true,
+            Some(_) if earlier.contains(&pair.value) => true,
+            Some(_) => return Err(error),
+        };
+        self.deviations.note(Deviation::RepeatedKey, error);
+        Ok(is_ignored)
     }
 
     fn respond(&mut self, row: &'static KeyRow, offered: &str) -> Result<String, NegotiationError> {
@@ -341,10 +423,16 @@ impl Negotiation {
             (Key::FirstBurstLength, Rule::Minimum(ours)) => Rule::Minimum(ours.min(self.max_burst_length())),
             (_, rule) => rule,
         };
-        let Reply { answer, outcome } = rule.respond(row, offered);
-        if outcome == Outcome::Unchanged {
+        let Reply { mut answer, outcome } = rule.respond(row, offered);
+        if outcome == Outcome::Unchanged && matches!(rule, Rule::List(_)) {
             // No value was agreed, so the key's default applies. Fail now if we cannot accept the default.
             require_default(row, &rule)?;
+            // Clients that give up on Reject take None, and one that needs the digest can still leave.
+            if row.default == Some("None") && list(offered).is_ok_and(|values| values.contains(&"CRC32C")) {
+                let detail = format_args!("{} lacks None, and this target refuses CRC32C", row.key);
+                self.deviations.note(Deviation::DigestWithoutNone, detail);
+                answer = "None".into();
+            }
         }
         self.results.insert(row.key, outcome);
         Ok(answer)
@@ -357,20 +445,28 @@ impl Negotiation {
         answered: &str,
     ) -> Result<(), NegotiationError> {
         let rule = Rule::of(row.key, &self.offer);
-        let Some(outcome) = rule.and_then(|rule| rule.conclude(row, answered)) else {
-            let (peer, answered) = (self.role.peer(), answered.into());
-            return Err(NegotiationError::BadAnswer { peer, key: row.key, offered, answered });
+        let outcome = match rule.as_ref().and_then(|rule| rule.conclude(row, answered)) {
+            Some(outcome) => outcome,
+            None => {
+                let error = NegotiationError::BadAnswer {
+                    peer: self.role.peer(),
+                    key: row.key,
+                    offered,
+                    answered: answered.chars().take(SHOWN_CHARS).collect(),
+                };
+                // Each side can keep to its own limit, but both must use the same digests and recovery.
+                let is_limit =
+                    |rule: &Rule| !matches!(rule, Rule::List(_)) && row.key != Key::ErrorRecoveryLevel;
+                let Some(rule) = rule.filter(is_limit) else { return Err(error) };
+                self.deviations.note(Deviation::BadAnswer, error);
+                rule.respond(row, answered).outcome
+            }
         };
         self.results.insert(row.key, outcome);
         Ok(())
     }
 
-    fn take_declaration(
-        &mut self,
-        row: &'static KeyRow,
-        form: Form,
-        value: &str,
-    ) -> Result<(), NegotiationError> {
+    fn take_declaration(&mut self, row: &'static KeyRow, form: Form, value: &str) {
         let expected = match form {
             Form::Number { low, high } => {
                 let fits = number(value).is_ok_and(|n| (u64::from(low)..=u64::from(high)).contains(&n));
@@ -385,10 +481,12 @@ impl Negotiation {
         };
         if let Some(expected) = expected {
             let (peer, value) = (self.role.peer(), value.chars().take(SHOWN_CHARS).collect());
-            return Err(NegotiationError::BadValue { peer, key: row.key, value, expected });
+            return self.deviations.note(
+                Deviation::BadPair,
+                NegotiationError::BadValue { peer, key: row.key, value, expected },
+            );
         }
         self.declared.insert(row.key, value.into());
-        Ok(())
     }
 
     /// Our negotiation rule for a key. With error recovery and DataSequenceInOrder=Yes, MaxOutstandingR2T is

@@ -169,7 +169,7 @@ impl Offer {
         if self.task_reporting.is_empty() {
             return Err(OfferError::Empty { key: Key::TaskReporting });
         }
-        Ok(ValidOffer { offer: Arc::new(self), alias: None })
+        Ok(ValidOffer { offer: Arc::new(self), alias: None, is_strict: false, pings_idle: false })
     }
 }
 
@@ -180,6 +180,12 @@ pub struct ValidOffer {
     /// The InitiatorAlias that is declared with the offer (RFC 7143 §13.7).
     #[doc(hidden)]
     pub alias: Option<Arc<str>>,
+    /// Whether a target refuses the deviations that it would otherwise log.
+    #[doc(hidden)]
+    pub is_strict: bool,
+    /// Whether a target pings connections from which it awaits nothing.
+    #[doc(hidden)]
+    pub pings_idle: bool,
 }
 
 impl Deref for ValidOffer {

@@ -22,6 +22,7 @@ pub mod logout;
 pub mod nop;
 pub mod r2t;
 pub mod reject;
+mod repair;
 pub mod scsi_command;
 pub mod scsi_response;
 pub mod snack;

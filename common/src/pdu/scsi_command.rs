@@ -63,9 +63,10 @@ pub struct ScsiCommand {
 }
 
 /// R bit.
-const READ: u8 = 0x40;
+pub(super) const READ: u8 = 0x40;
 /// W bit.
-const WRITE: u8 = 0x20;
+pub(super) const WRITE: u8 = 0x20;
+pub(super) const ATTRIBUTE: u8 = 0x07;
 const NAME: &str = "SCSI Command";
 
 impl TaskAttribute {
@@ -91,7 +92,7 @@ impl ScsiCommand {
     /// Fails if ATTR is undefined, if W and F are both zero, or if there is an expected length without a
     /// direction (RFC 7143 §11.3.1).
     pub fn decode(bhs: &Bhs) -> Result<Self, PduError> {
-        let attribute = bhs[1] & 0x07;
+        let attribute = bhs[1] & ATTRIBUTE;
         let [.., c0, c1, c2, c3, c4, c5, c6, c7, c8, c9, c10, c11, c12, c13, c14, c15] = *bhs;
         let command = Self {
             immediate: fields::immediate(bhs),

@@ -145,6 +145,9 @@ pub enum UnreadableEntry {
     /// An invalid TargetAddress.
     #[error("TargetAddress: {0}")]
     Address(#[from] AddressError),
+    /// A key other than TargetName and TargetAddress.
+    #[error("key {0} is not allowed in a SendTargets response")]
+    Key(String),
 }
 
 /// A protocol error by the target that makes a SendTargets response unusable.
@@ -156,7 +159,7 @@ pub enum ListingError {
         /// The address.
         value: String,
     },
-    /// A key other than TargetName and TargetAddress.
+    /// The key SendTargets, with which a target refuses the request.
     #[error("key {key} is not allowed in a SendTargets response")]
     Key {
         /// The key.
@@ -183,7 +186,7 @@ pub fn encode_listing(targets: &[DiscoveredTarget]) -> Pairs {
 /// malformed is omitted.
 ///
 /// # Errors
-/// Fails on an unexpected key, or on a TargetAddress before the first TargetName.
+/// Fails on a refusal, or on a TargetAddress before the first TargetName.
 pub fn decode_listing(pairs: &Pairs) -> Result<Listing, ListingError> {
     let Listing { mut targets, mut unreadable } = Listing::default();
     let mut indexes: HashMap<IscsiName, usize> = HashMap::new();
@@ -216,7 +219,9 @@ pub fn decode_listing(pairs: &Pairs) -> Result<Listing, ListingError> {
                     }
                 }
             }
-            _ => return Err(ListingError::Key { key: pair.name.clone() }),
+            // This is the answer of a target that refuses the request.
+            Some(Key::SendTargets) => return Err(ListingError::Key { key: pair.name.clone() }),
+            _ => unreadable.push(UnreadableEntry::Key(pair.name.clone())),
         }
     }
     // Drop targets whose addresses were all malformed, because an empty address list would mean "reachable at

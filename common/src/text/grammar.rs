@@ -59,13 +59,10 @@ fn key_name(input: &[u8]) -> IResult<&[u8], &[u8]> {
     .parse(input)
 }
 
-/// Parses one `key=value` pair and its trailing NULs into raw bytes.
-pub(super) fn key_value(input: &[u8]) -> IResult<&[u8], (&[u8], &[u8])> {
-    terminated(
-        separated_pair(key_name, tag("="), take_while(|byte| byte != 0)),
-        take_while1(|byte| byte == 0),
-    )
-    .parse(input)
+/// Splits one pair, without its NUL, into the key's name and the raw value.
+pub(super) fn key_value(pair: &[u8]) -> Option<(&str, &[u8])> {
+    let (value, name) = terminated(key_name, tag("=")).parse(pair).ok()?;
+    Some((std::str::from_utf8(name).ok()?, value))
 }
 
 /// Whether `name` is a valid key name.

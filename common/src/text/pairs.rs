@@ -1,12 +1,13 @@
 //! An ordered list of `key=value` pairs.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::bounds::TextBounds;
 use super::grammar::key_value;
 use super::keys::Key;
+use crate::deviation::{Deviation, Deviations};
 
 /// One key and its value, as the peer wrote them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,8 +21,8 @@ pub struct Pair {
 /// A protocol error in the text that a peer sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// Not a NUL-terminated `key=value` pair.
-    #[error("text is not key=value with a NUL after it, from byte {offset} on: {near:?} (RFC 7143 6.1)")]
+    /// Not a `key=value` pair.
+    #[error("text is not key=value, from byte {offset} on: {near:?} (RFC 7143 6.1)")]
     Grammar {
         /// Byte offset of the malformed pair.
         offset: usize,
@@ -65,40 +66,67 @@ impl Pairs {
         Self(Vec::new())
     }
 
-    /// Decodes the complete text of a negotiation.
+    /// Decodes the complete text of a negotiation, without reporting deviations.
     ///
     /// # Errors
-    /// Fails if the text is malformed or too large, or repeats a key that is not
-    /// [`repeatable`](super::keys::KeyRow::repeatable).
+    /// Fails if the text is too large, if a value that matters is not UTF-8, or if a key that is not
+    /// [`repeatable`](super::keys::KeyRow::repeatable) has two values.
     pub fn decode(text: &[u8]) -> Result<Self, TextError> {
-        Self::decode_within(text, TextBounds::NEGOTIATION)
+        Self::decode_within(text, TextBounds::NEGOTIATION, &mut Deviations::default())
     }
 
     /// Decodes a complete text with the given size limits.
     ///
     /// # Errors
     /// As [`Pairs::decode`].
-    pub fn decode_within(text: &[u8], bounds: TextBounds) -> Result<Self, TextError> {
+    pub fn decode_within(
+        text: &[u8],
+        bounds: TextBounds,
+        deviations: &mut Deviations,
+    ) -> Result<Self, TextError> {
         if text.len() > bounds.len {
             return Err(TextError::TooLong { limit: bounds.len });
         }
         let mut pairs = Vec::new();
-        let mut seen = HashSet::new();
-        // Ignore NULs before the first pair.
-        let mut rest = skip_nuls(text);
-        while !rest.is_empty() {
-            let (after, (name, value)) = key_value(rest).map_err(|_| grammar_error(text, rest))?;
-            let name = std::str::from_utf8(name).map_err(|_| grammar_error(text, rest))?;
-            let value = std::str::from_utf8(value).map_err(|_| TextError::NotUtf8 { key: name.into() })?;
-            let repeatable = Key::from_name(name).is_some_and(|key| key.row().repeatable());
-            if !seen.insert(name) && !repeatable {
-                return Err(TextError::Repeated { key: name.into() });
+        let mut seen = HashMap::new();
+        let mut end = 0;
+        for piece in text.split(|&byte| byte == 0) {
+            let offset = end;
+            end += piece.len() + 1;
+            if piece.is_empty() {
+                continue;
+            }
+            let Some((name, value)) = key_value(piece) else {
+                deviations.note(Deviation::BadPair, grammar_error(offset, piece));
+                continue;
+            };
+            if end > text.len() {
+                deviations
+                    .note(Deviation::MissingNul, format_args!("no NUL follows key {name} (RFC 7143 6.1)"));
+            }
+            let key = Key::from_name(name);
+            let Ok(value) = std::str::from_utf8(value) else {
+                let error = TextError::NotUtf8 { key: name.into() };
+                if !matches!(key, None | Some(Key::InitiatorAlias | Key::TargetAlias)) {
+                    return Err(error);
+                }
+                deviations.note(Deviation::BadPair, error);
+                continue;
+            };
+            if let Some(earlier) = seen.insert(name, value)
+                && !key.is_some_and(|key| key.row().repeatable())
+            {
+                let error = TextError::Repeated { key: name.into() };
+                if earlier != value && key.is_some() {
+                    return Err(error);
+                }
+                deviations.note(Deviation::RepeatedKey, error);
+                continue;
             }
             if pairs.len() == bounds.pairs {
                 return Err(TextError::TooManyPairs { limit: bounds.pairs });
             }
             pairs.push(Pair { name: name.into(), value: value.into() });
-            rest = after;
         }
         Ok(Self(pairs))
     }
@@ -164,16 +192,11 @@ impl<'a> IntoIterator for &'a Pairs {
     }
 }
 
-fn skip_nuls(text: &[u8]) -> &[u8] {
-    let start = text.iter().position(|&byte| byte != 0).unwrap_or(text.len());
-    text.get(start..).unwrap_or_default()
-}
-
-fn grammar_error(text: &[u8], rest: &[u8]) -> TextError {
+fn grammar_error(offset: usize, piece: &[u8]) -> TextError {
     /// Bytes to quote in the error: enough to recognise the key, and few enough for a log line.
     const SHOWN: usize = 40;
-    let near = rest.get(..SHOWN).unwrap_or(rest).escape_ascii().to_string();
-    TextError::Grammar { offset: text.len() - rest.len(), near }
+    let near = piece.get(..SHOWN).unwrap_or(piece).escape_ascii().to_string();
+    TextError::Grammar { offset, near }
 }
 
 #[cfg(test)]

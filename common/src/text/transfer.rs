@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::bounds::TextBounds;
 use super::pairs::{Pairs, TextError};
+use crate::deviation::Deviations;
 
 /// Reassembles received key=value text that spans several PDUs. A PDU without the C bit completes the text.
 #[derive(Debug, Default)]
@@ -29,7 +30,12 @@ impl TextReceiver {
     ///
     /// # Errors
     /// Fails if the text is malformed or too large. The buffered text is then discarded.
-    pub fn push(&mut self, data: &[u8], continues: bool) -> Result<Option<Pairs>, TextError> {
+    pub fn push(
+        &mut self,
+        data: &[u8],
+        continues: bool,
+        deviations: &mut Deviations,
+    ) -> Result<Option<Pairs>, TextError> {
         self.received = self.received.saturating_add(data.len());
         if self.received > self.bounds.len {
             self.buffer = Vec::new();
@@ -40,11 +46,11 @@ impl TextReceiver {
             return Ok(None);
         }
         if self.buffer.is_empty() {
-            return Pairs::decode_within(data, self.bounds).map(Some);
+            return Pairs::decode_within(data, self.bounds, deviations).map(Some);
         }
         let mut whole = std::mem::take(&mut self.buffer);
         whole.extend_from_slice(data);
-        Pairs::decode_within(&whole, self.bounds).map(Some)
+        Pairs::decode_within(&whole, self.bounds, deviations).map(Some)
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) enum Offer {
 
 type Parse = fn(&str) -> Option<Offer>;
 
-const KEYS: [(&str, &str, Parse); 12] = [
+const KEYS: [(&str, &str, Parse); 13] = [
     ("HeaderDigest", "header_digest", digest),
     ("DataDigest", "data_digest", digest),
     ("InitialR2T", "initial_r2t", flag),
@@ -29,6 +29,7 @@ const KEYS: [(&str, &str, Parse); 12] = [
     ("ErrorRecoveryLevel", "error_recovery_level", number),
     ("DefaultTime2Wait", "default_time2wait", number),
     ("DefaultTime2Retain", "default_time2retain", number),
+    ("Strict", "strict", flag),
 ];
 
 /// iSCSI login keys that need not be imported, because no initiator depends on them. They only enable

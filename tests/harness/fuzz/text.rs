@@ -1,14 +1,18 @@
 //! Text keys, and a target's login, under arbitrary bytes.
 
+use lunkeep_common::deviation::Deviations;
 use lunkeep_common::limits::{CHAP_CHALLENGE_LEN_MAX, TEXT_LEN_MAX, TEXT_PAIRS_MAX};
 use lunkeep_common::login::chap::{ChapPolicy, ChapRandom};
-use lunkeep_common::login::offer::Offer;
+use lunkeep_common::login::offer::{DigestPolicy, Offer};
 use lunkeep_common::login::target_side::{
     Admission, LoginIdentity, LoginRefusal, TargetLogin, TargetPolicy, TargetStep,
 };
-use lunkeep_common::login::{ChapCredentials, ChapSecret, Negotiation};
-use lunkeep_common::name::{Cid, Isid, PortalGroupTag, Tsih};
-use lunkeep_common::pdu::login::{LoginRequest, Stage};
+use lunkeep_common::login::{
+    ChapCredentials, ChapIdentity, ChapSecret, InitiatorAuthentication, InitiatorLogin, InitiatorLoginConfig,
+    InitiatorSession, InitiatorStep, Negotiation,
+};
+use lunkeep_common::name::{Cid, IscsiName, Isid, PortalGroupTag, Tsih};
+use lunkeep_common::pdu::login::{LoginRequest, LoginResponse, LoginStatus, Stage};
 use lunkeep_common::pdu::{InitiatorTaskTag, Pdu};
 use lunkeep_common::serial::{CmdSn, StatSn};
 use lunkeep_common::text::address::{TargetAddress, decode_listing};
@@ -23,8 +27,12 @@ pub fn text(input: &[u8]) {
     let whole = Pairs::decode(text);
     let (head, tail) = text.split_at(text.len() * usize::from(*cut) / 256);
     let mut receiver = TextReceiver::default();
-    assert_eq!(receiver.push(head, true), Ok(None));
-    assert_eq!(receiver.push(tail, false), whole.clone().map(Some), "the answer depends on the cut");
+    assert_eq!(receiver.push(head, true, &mut Deviations::default()), Ok(None));
+    assert_eq!(
+        receiver.push(tail, false, &mut Deviations::default()),
+        whole.clone().map(Some),
+        "the answer depends on the cut"
+    );
     let Ok(pairs) = whole else { return };
     assert!(pairs.len() <= TEXT_PAIRS_MAX);
     assert_eq!(Pairs::decode(&pairs.encode()).as_ref(), Ok(&pairs));
@@ -70,28 +78,105 @@ fn value(text: &str) {
     let _ = boolean(text);
 }
 
+const RANDOM: ChapRandom = ChapRandom { identifier: 7, challenge: [7; 32] };
+
+fn account(secret: &str) -> ChapCredentials {
+    ChapCredentials { name: "node".into(), secret: ChapSecret::new(secret) }
+}
+
 /// A target policy with a CHAP secret that no input knows.
 struct UnknownSecretPolicy;
 
 impl TargetPolicy for UnknownSecretPolicy {
     fn admit(&self, _: &LoginIdentity<'_>) -> Result<Admission, LoginRefusal> {
-        let account = ChapCredentials { name: "node".into(), secret: ChapSecret::new("no input knows this") };
-        Ok(Admission::chap(PortalGroupTag(1), ChapPolicy::new(vec![account], None)))
+        Ok(Admission::chap(PortalGroupTag(1), ChapPolicy::new(vec![account("no input knows this")], None)))
     }
 }
 
-/// Sends requests to the login of a target that requires CHAP: none may get past the security stage.
+struct OpenPolicy;
+
+impl TargetPolicy for OpenPolicy {
+    fn admit(&self, _: &LoginIdentity<'_>) -> Result<Admission, LoginRefusal> {
+        Ok(Admission::open(PortalGroupTag(1)))
+    }
+}
+
+/// Sends PDUs to both sides of a login. None may avoid required CHAP or a required digest.
 ///
-/// Each request is a byte of flags (bits 0 and 1 CSG, bits 2 and 3 NSG, bit 4 T, bit 5 C), two bytes of
-/// length (least significant first) and that many bytes of text.
+/// Each PDU is a byte of flags (bits 0 and 1 CSG, bits 2 and 3 NSG, bit 4 T, bit 5 C, bits 6 and 7 the other
+/// header fields), two bytes of length (least significant first) and that many bytes of text.
 pub fn login(input: &[u8]) {
-    let Ok(offer) = Offer::target().validate() else { panic!("the usual offer is valid") };
-    let mut login = TargetLogin::new(offer, ChapRandom { identifier: 7, challenge: [7; 32] });
-    let mut rest = input;
-    let (mut sent, mut answered) = (0, 0);
+    let requests = requests(input);
+    target_with_chap(&requests);
+    let offer = Offer {
+        header_digest: DigestPolicy::Require,
+        max_burst_length: 4096,
+        first_burst_length: 512,
+        ..Offer::target()
+    };
+    let Ok(offer) = offer.validate() else { panic!("the offer is valid") };
+    let mut login = TargetLogin::new(offer.clone(), RANDOM);
+    for request in &requests {
+        if let Ok(TargetStep::Complete(completed)) = login.handle(&OpenPolicy, request) {
+            assert!(completed.outcome.connection.digests.header);
+            assert_eq!(completed.outcome.initiator.isid, requests[0].header.isid);
+        }
+    }
+    let mutual = ChapIdentity::new(account("the initiator's secret"), Some(account("no input knows this")));
+    for authentication in [InitiatorAuthentication::None, InitiatorAuthentication::Chap(Box::new(mutual))] {
+        let needs_proof = matches!(authentication, InitiatorAuthentication::Chap(_));
+        let Ok(name) = "iqn.2026-11.org.example:a".parse::<IscsiName>() else { panic!("the name is valid") };
+        let config = InitiatorLoginConfig {
+            session: InitiatorSession::Normal { target: name.clone() },
+            name,
+            alias: None,
+            isid: Isid([0; 6]),
+            tsih: Tsih(0),
+            cid: Cid(0),
+            authentication,
+            offer: offer.clone(),
+            itt: InitiatorTaskTag(1),
+            cmd_sn: CmdSn(1),
+        };
+        let Ok((mut login, _)) = InitiatorLogin::start(config, RANDOM) else {
+            panic!("the settings are valid")
+        };
+        for request in &requests {
+            if let InitiatorStep::Done(done) = login.handle(&as_response(request)) {
+                assert!(!needs_proof && done.connection.digests.header);
+                assert!(done.session.is_some_and(|session| session.max_burst_length <= 4096));
+            }
+        }
+    }
+}
+
+fn as_response(request: &Pdu<LoginRequest>) -> Pdu<LoginResponse> {
+    let LoginRequest { transit, continues, current_stage, next_stage, isid, tsih, itt, cmd_sn, .. } =
+        request.header;
+    let header = LoginResponse {
+        transit,
+        continues,
+        current_stage,
+        next_stage,
+        version_max: 0,
+        version_active: 0,
+        isid,
+        tsih,
+        itt,
+        stat_sn: StatSn(cmd_sn.0),
+        exp_cmd_sn: cmd_sn,
+        max_cmd_sn: cmd_sn,
+        status: LoginStatus::Success,
+    };
+    Pdu::with_data(header, request.data.clone())
+}
+
+fn requests(mut rest: &[u8]) -> Vec<Pdu<LoginRequest>> {
+    let mut requests = Vec::new();
     while let [flags, low, high, after @ ..] = rest {
         let (text, next) = after.split_at(after.len().min(usize::from(u16::from_le_bytes([*low, *high]))));
         rest = next;
+        let other = flags >> 6;
         let header = LoginRequest {
             transit: flags & 0x10 != 0,
             continues: flags & 0x20 != 0,
@@ -99,15 +184,26 @@ pub fn login(input: &[u8]) {
             next_stage: stage(flags >> 2 & 3),
             version_max: 0,
             version_min: 0,
-            isid: Isid([0; 6]),
-            tsih: Tsih(0),
-            itt: InitiatorTaskTag(1),
-            cid: Cid(0),
-            cmd_sn: CmdSn(1),
+            isid: Isid([other; 6]),
+            tsih: Tsih(other.into()),
+            itt: InitiatorTaskTag(1 + u32::from(other)),
+            cid: Cid(other.into()),
+            cmd_sn: CmdSn(1 + u32::from(other)),
             exp_stat_sn: StatSn(0),
         };
-        sent += text.len();
-        match login.handle(&UnknownSecretPolicy, &Pdu::with_data(header, text.to_vec().into())) {
+        requests.push(Pdu::with_data(header, text.to_vec().into()));
+    }
+    requests
+}
+
+/// No request may get past the security stage.
+fn target_with_chap(requests: &[Pdu<LoginRequest>]) {
+    let Ok(offer) = Offer::target().validate() else { panic!("the usual offer is valid") };
+    let mut login = TargetLogin::new(offer, RANDOM);
+    let (mut sent, mut answered) = (0, 0);
+    for request in requests {
+        sent += request.data.len();
+        match login.handle(&UnknownSecretPolicy, request) {
             Ok(TargetStep::Send(response)) => {
                 assert!(!response.header.transit, "the security stage ended without a proof");
                 assert!(response.data.len() <= 8192, "a response is longer than a login allows");
@@ -205,6 +301,29 @@ pub fn login_seeds() -> Vec<(String, Vec<u8>)> {
                 .concat(),
         ),
         ("transit-with-continue", [first, request(0x34, "")].concat()),
+        (
+            "deviations",
+            [
+                request(0x14, &format!("{NAMES}AuthMethod=None\0CHAP_A=5")),
+                request(0x5d, &format!("{KEYS}AuthMethod=None\0junk\0")),
+                request(0x9d, KEYS),
+            ]
+            .concat(),
+        ),
+        (
+            "target-answers",
+            [request(0x14, "AuthMethod=None\0"), request(0x1d, "HeaderDigest=CRC32C\0MaxBurstLength=8192")]
+                .concat(),
+        ),
+        (
+            "target-challenges",
+            [
+                request(0, "AuthMethod=CHAP\0"),
+                request(0, "CHAP_A=5\0CHAP_I=1\0CHAP_C=0x0011\0"),
+                request(0x14, "CHAP_N=node\0CHAP_R=0x00112233445566778899aabbccddeeff\0"),
+            ]
+            .concat(),
+        ),
         ("full-feature", request(0x0f, NAMES)),
         ("twice", [asked.clone(), asked].concat()),
     ]

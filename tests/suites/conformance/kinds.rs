@@ -120,9 +120,6 @@ fn serve(folder: &Folder, lun: &str, chap: bool) -> Served {
     if chap {
         config += &format!("[[target.chap]]\nuser = \"{USER}\"\nsecret_env = \"SECRET\"\n");
     }
-    // If an erase is slow, `iscsi-test-cu` sleeps for a minute without answering pings. After a reconnect it
-    // would mistake the unit attention for "still erasing".
-    config += "[limits]\nping_interval = 3600\n";
     let config = folder.write("lunkeep.toml", config);
     Served::Lunkeep { target: Target::configured(programs!(), &config, &[("SECRET", SECRET)]), chap }
 }

@@ -5,6 +5,7 @@
 mod advice;
 mod callers;
 mod cost;
+mod deviations;
 mod equivalence;
 mod failures;
 mod front_end;

@@ -63,6 +63,10 @@ impl Rig {
         run(self.command("sh").args(["-c", &script, programs!().target]), TIMEOUT).expect_success();
     }
 
+    pub(super) fn daemon(&self) -> &Daemon {
+        self.daemon.as_ref().unwrap()
+    }
+
     pub(super) fn pid(&self) -> u32 {
         self.daemon.as_ref().unwrap().id()
     }

@@ -9,7 +9,7 @@ use super::source::{File, code_only};
 const ORDER: [(&str, &str); 9] = [
     (
         "common",
-        "limits serial compare config disk_format name scsi pdu text claim_format nbd_wire window login",
+        "limits serial compare config deviation disk_format name scsi pdu text claim_format nbd_wire window login",
     ),
     ("target/image", "limits image"),
     ("target/protocol", "limits budget device session"),

@@ -14,9 +14,10 @@
 //! | Security | T, with authentication complete | The stage in NSG |
 //! | Security | T, with mutual authentication incomplete | Failed |
 //! | Operational | Keys that the target originates | Operational; they are answered |
-//! | Operational | T, with all our keys answered | Done |
+//! | Operational | T | Done |
 //! | Any | C | Unchanged; an empty request fetches the rest |
-//! | Any | An unexpected ISID, task tag, stage or StatSN | Failed |
+//!
+//! An unexpected ISID, task tag, stage or StatSN is a [`Deviation`]: the stage that counts is our own.
 //!
 //! The initiator always starts in the security stage, with AuthMethod=None if it has no credentials. Every
 //! target supports that, and it lets the target report that it requires authentication.
@@ -31,6 +32,7 @@ pub use failure::{InitiatorConfigError, InitiatorLoginError};
 
 use super::chap::{ChapInitiator, ChapRandom};
 use super::negotiation::{Negotiation, Received};
+use crate::deviation::{Deviation, Deviations};
 use crate::limits::{DATA_SEGMENT_LEN_DEFAULT, LOGIN_EXCHANGES_MAX};
 use crate::name::{PortalGroupTag, Tsih};
 use crate::pdu::Pdu;
@@ -158,6 +160,11 @@ impl InitiatorLogin {
         step
     }
 
+    /// The target's deviations, for logging.
+    pub const fn deviations(&mut self) -> &mut Deviations {
+        &mut self.negotiation.deviations
+    }
+
     fn step(&mut self, response: &Pdu<LoginResponse>) -> Result<InitiatorStep, InitiatorLoginError> {
         use InitiatorLoginError as E;
         let header = &response.header;
@@ -169,7 +176,7 @@ impl InitiatorLogin {
             return Err(E::TooManyResponses);
         }
         if header.itt != self.config.itt {
-            return Err(E::Changed { field: "Initiator Task Tag" });
+            self.deviations().note(Deviation::ChangedField, E::Changed { field: "Initiator Task Tag" });
         }
         match header.status {
             LoginStatus::Success => {}
@@ -184,7 +191,9 @@ impl InitiatorLogin {
             }
             return Ok(InitiatorStep::Send(self.next_request()));
         }
-        let Some(text) = self.receiver.push(&response.data, header.continues)? else {
+        let Some(text) =
+            self.receiver.push(&response.data, header.continues, &mut self.negotiation.deviations)?
+        else {
             // The response continues in another PDU. Fetch it with an empty request that has the same T bit.
             return Ok(InitiatorStep::Send(self.send(&Pairs::new(), self.wants_transit)));
         };
@@ -202,24 +211,24 @@ impl InitiatorLogin {
             return Err(E::Version { active: header.version_active });
         }
         if header.isid != self.config.isid {
-            return Err(E::Changed { field: "ISID" });
+            self.deviations().note(Deviation::ChangedField, E::Changed { field: "ISID" });
         }
         if let Some(expected) = self.exp_stat_sn.filter(|&expected| expected != header.stat_sn) {
-            return Err(E::StatSn { expected, found: header.stat_sn });
+            self.deviations().note(Deviation::WrongNumber, E::StatSn { expected, found: header.stat_sn });
         }
         self.exp_stat_sn = Some(header.stat_sn.next());
         let (current, next) = (header.current_stage, header.next_stage);
         if current != self.stage() {
-            return Err(E::WrongStage { current });
+            self.deviations().note(Deviation::WrongFlags, E::WrongStage { current });
         }
         if header.transit && header.continues {
             return Err(E::TransitWithContinue);
         }
-        let requested = if self.sent_transit { Some(self.next_stage()) } else { None };
-        if header.transit
-            && (requested.is_none_or(|requested| next as u8 > requested as u8) || next as u8 <= current as u8)
-        {
+        if header.transit && next as u8 <= self.stage() as u8 {
             return Err(E::BadTransit { current, next });
+        }
+        if header.transit && (!self.sent_transit || next != self.next_stage()) {
+            self.deviations().note(Deviation::WrongFlags, E::BadTransit { current, next });
         }
         Ok(())
     }
@@ -301,11 +310,12 @@ impl InitiatorLogin {
         Ok(InitiatorStep::Send(self.send(&answers, true)))
     }
 
-    /// Enters the next login stage. Fails if we still have replies (`text`) to send for keys that the target
-    /// offered, because a key must be answered in the stage in which it was offered.
+    /// Enters the next login stage. Replies (`text`) that we have not sent are dropped, because a key can be
+    /// answered only in the stage in which it was offered.
     fn enter(&mut self, header: &LoginResponse, text: Pairs) -> Result<InitiatorStep, InitiatorLoginError> {
         if let Some(pair) = text.iter().next() {
-            return Err(InitiatorLoginError::KeysWithTransit { key: pair.name.clone() });
+            let error = InitiatorLoginError::KeysWithTransit { key: pair.name.clone() };
+            self.deviations().note(Deviation::MisplacedKey, error);
         }
         if header.next_stage == Stage::OperationalNegotiation {
             self.state = State::Operational;
@@ -316,7 +326,12 @@ impl InitiatorLogin {
         let (session, connection) = self.negotiation.finish()?;
         let joins = self.config.tsih.0 != 0;
         if header.tsih.0 == 0 || joins && header.tsih != self.config.tsih {
-            return Err(InitiatorLoginError::Tsih { tsih: header.tsih });
+            let error = InitiatorLoginError::Tsih { tsih: header.tsih };
+            // The TSIH serves only to add or replace a connection.
+            if joins || session.max_connections > 1 || session.error_recovery_level > 0 {
+                return Err(error);
+            }
+            self.deviations().note(Deviation::WrongNumber, error);
         }
         let portal_group = self.negotiation.declared(Key::TargetPortalGroupTag);
         let portal_group =

@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::*;
 use crate::login::chap::ChapError;
-use crate::login::negotiation::NegotiationError;
 use crate::login::offer::Offer;
 use crate::login::testing::{
     ISID, MUTUAL_SECRET, Policy, SECRET, TARGET, config, credentials, random, run_with, shown, text,
@@ -157,23 +156,27 @@ fn target_originated_keys_are_answered() {
 }
 
 #[test]
-fn login_fails_if_final_response_offers_a_new_key() {
-    let error =
-        failed(&mut operational(), &response(1, Op, Some(Full), &format!("{ANSWERS} TaskReporting=RFC3720")));
-    assert_eq!(error, InitiatorLoginError::KeysWithTransit { key: "TaskReporting".into() });
-}
-
-#[test]
-fn login_fails_if_target_does_not_answer_a_key() {
-    let all_but_one = ANSWERS.replace("MaxBurstLength=1048576 ", "");
-    let error = failed(&mut operational(), &response(1, Op, Some(Full), &all_but_one));
-    assert!(
-        matches!(
-            error,
-            InitiatorLoginError::Negotiation(NegotiationError::Unanswered { key: Key::MaxBurstLength, .. })
-        ),
-        "{error}"
-    );
+fn login_succeeds_despite_harmless_deviations() {
+    type Tamper = fn(&mut Pdu<LoginResponse>);
+    let cases: [(Tamper, Deviation); 9] = [
+        (|pdu| pdu.data = text(&format!("{ANSWERS} TaskReporting=RFC3720")), Deviation::MisplacedKey),
+        (|pdu| pdu.data = text(&format!("{ANSWERS} AuthMethod=None")), Deviation::MisplacedKey),
+        (|pdu| pdu.data = text("HeaderDigest=None"), Deviation::NoAnswer),
+        (|pdu| pdu.data.truncate(pdu.data.len() - 1), Deviation::MissingNul),
+        (|pdu| pdu.header.isid = Isid([0; 6]), Deviation::ChangedField),
+        (|pdu| pdu.header.itt = InitiatorTaskTag(0), Deviation::ChangedField),
+        (|pdu| pdu.header.stat_sn = StatSn(0x30), Deviation::WrongNumber),
+        (|pdu| pdu.header.tsih = Tsih(0), Deviation::WrongNumber),
+        (|pdu| pdu.header.current_stage = Sec, Deviation::WrongFlags),
+    ];
+    for (index, (tamper, kind)) in cases.into_iter().enumerate() {
+        let mut last = response(1, Op, Some(Full), ANSWERS);
+        tamper(&mut last);
+        let mut login = operational();
+        let InitiatorStep::Done(done) = login.handle(&last) else { panic!("case {index}") };
+        assert_eq!(done.exp_stat_sn, last.header.stat_sn.next());
+        assert_eq!(login.deviations().first().unwrap().kind, kind, "case {index}");
+    }
 }
 
 #[test]
@@ -222,15 +225,10 @@ fn login_fails_if_response_header_has_unexpected_field_values() {
     use InitiatorLoginError as E;
     type Tamper = fn(&mut LoginResponse);
     type Expected = fn(&E) -> bool;
-    let cases: [(Tamper, Expected); 8] = [
-        (|h| h.isid = Isid([0; 6]), |e| matches!(e, E::Changed { field: "ISID" })),
-        (|h| h.itt = InitiatorTaskTag(0), |e| matches!(e, E::Changed { .. })),
-        (|h| h.stat_sn = StatSn(0x30), |e| matches!(e, E::StatSn { .. })),
+    let cases: [(Tamper, Expected); 3] = [
         (|h| h.version_active = 1, |e| matches!(e, E::Version { active: 1 })),
-        (|h| h.current_stage = Sec, |e| matches!(e, E::WrongStage { current: Sec })),
         (|h| h.next_stage = Op, |e| matches!(e, E::BadTransit { .. })),
         (|h| h.continues = true, |e| matches!(e, E::TransitWithContinue)),
-        (|h| h.tsih = Tsih(0), |e| matches!(e, E::Tsih { .. })),
     ];
     for (index, (tamper, expected)) in cases.into_iter().enumerate() {
         let mut last = response(1, Op, Some(Full), ANSWERS);

@@ -32,6 +32,19 @@ fn error(negotiation: &mut Negotiation, phase: Phase, offered: &str) -> Negotiat
     negotiation.receive(phase, &pairs(offered)).unwrap_err()
 }
 
+/// Returns the answers to `offered`, which must be noted as a deviation of this kind.
+#[track_caller]
+fn tolerated(negotiation: &mut Negotiation, phase: Phase, offered: &str, kind: Deviation) -> String {
+    let received = negotiation.receive(phase, &pairs(offered)).unwrap();
+    assert_eq!(noted(negotiation), [kind], "{offered} in {phase}");
+    assert!(received.authentication.is_empty());
+    text(&received.answers)
+}
+
+fn noted(negotiation: &mut Negotiation) -> Vec<Deviation> {
+    negotiation.deviations.take().iter().map(|note| note.kind).collect()
+}
+
 #[test]
 fn keys_are_answered_in_the_order_offered() {
     let offered =
@@ -110,21 +123,26 @@ fn additional_connection_cannot_change_session_parameters() {
 }
 
 #[test]
-fn repeated_key_is_rejected() {
+fn repeated_key_fails_only_with_another_value() {
     for key in
         ["ImmediateData=Yes", "MaxRecvDataSegmentLength=8192", "X-com.example.x=1", "HeaderDigest=None"]
     {
         let mut target = target(|_| {});
         target.receive(Phase::Operational, &pairs(key)).unwrap();
-        assert!(
-            matches!(error(&mut target, Phase::Operational, key), NegotiationError::Repeated { .. }),
-            "{key}"
-        );
+        assert_eq!(tolerated(&mut target, Phase::Operational, key, Deviation::RepeatedKey), "");
+    }
+    for (phase, first, second) in [
+        (Phase::Operational, "DataDigest=None", "DataDigest=CRC32C"),
+        (Phase::Security, "CHAP_N=a", "CHAP_N=b"),
+    ] {
+        let mut target = target(|_| {});
+        target.receive(phase, &pairs(first)).unwrap();
+        assert!(matches!(error(&mut target, phase, second), NegotiationError::Repeated { .. }), "{second}");
     }
 }
 
 #[test]
-fn key_in_wrong_phase_or_from_wrong_side_is_rejected() {
+fn key_in_wrong_phase_or_from_wrong_side_has_no_result() {
     use Phase::{FullFeature, Operational, Security};
     let cases = [
         (Security, "HeaderDigest=None"),
@@ -140,24 +158,32 @@ fn key_in_wrong_phase_or_from_wrong_side_is_rejected() {
         (FullFeature, "TargetName=iqn.2026-11.org:a"),
     ];
     for (phase, key) in cases {
-        let found = error(&mut target(|_| {}), phase, key);
-        assert!(matches!(found, NegotiationError::Misplaced { .. }), "{key} in {phase}: {found}");
+        let mut target = target(|_| {});
+        let answer = tolerated(&mut target, phase, key, Deviation::MisplacedKey);
+        assert!(answer.is_empty() || answer.ends_with("=NotUnderstood"), "{answer}");
+        assert!(target.results.is_empty());
+        assert_eq!(answers(&mut target, "HeaderDigest=CRC32C"), "HeaderDigest=CRC32C");
     }
 }
 
 #[test]
-fn out_of_range_values_of_declarative_keys_are_rejected() {
+fn out_of_range_values_of_declarative_keys_are_ignored() {
     for value in ["512", "16777215", "0x200"] {
         assert_eq!(answers(&mut target(|_| {}), &format!("MaxRecvDataSegmentLength={value}")), "");
     }
     for value in ["511", "16777216", "0", "x", ""] {
-        let found =
-            error(&mut target(|_| {}), Phase::Operational, &format!("MaxRecvDataSegmentLength={value}"));
-        assert!(matches!(found, NegotiationError::BadValue { .. }), "{value}: {found}");
+        let mut target = target(|_| {});
+        tolerated(
+            &mut target,
+            Phase::Operational,
+            &format!("MaxRecvDataSegmentLength={value}"),
+            Deviation::BadPair,
+        );
+        assert_eq!(target.peer_max_recv_data_segment_length(), None);
     }
     let alias = |len: usize| format!("InitiatorAlias={}", "a".repeat(len));
     assert!(target(|_| {}).receive(Phase::Security, &pairs(&alias(255))).is_ok());
-    assert!(target(|_| {}).receive(Phase::Security, &pairs(&alias(256))).is_err());
+    tolerated(&mut target(|_| {}), Phase::Security, &alias(256), Deviation::BadPair);
 }
 
 #[test]
@@ -184,12 +210,12 @@ fn first_burst_length_is_clamped_to_max_burst_length() {
 }
 
 #[test]
-fn negotiation_fails_if_first_burst_exceeds_max_burst() {
+fn later_max_burst_length_clamps_first_burst_length() {
     let mut target = target(|_| {});
     answers(&mut target, "FirstBurstLength=262144");
     answers(&mut target, "MaxBurstLength=1024");
-    let expected = NegotiationError::FirstBurstTooLong { first: 262_144, max: 1024 };
-    assert_eq!(target.finish().unwrap_err(), expected);
+    assert_eq!(target.finish().unwrap().0.first_burst_length, 1024);
+    assert_eq!(noted(&mut target), [Deviation::BurstLength]);
 }
 
 #[test]
@@ -224,10 +250,15 @@ fn negotiation_fails_if_peer_lacks_a_required_digest() {
 }
 
 #[test]
-fn reply_inconsistent_with_offered_value_is_rejected() {
-    for answer in
-        ["MaxBurstLength=16777215", "ImmediateData=Perhaps", "HeaderDigest=MD5", "DefaultTime2Wait=x"]
-    {
+fn reply_beyond_the_offer_fails_only_for_digests_and_recovery() {
+    let mut offering = initiator(|offer| offer.immediate_data = false);
+    offering.begin();
+    let answered = "MaxBurstLength=16777215 ImmediateData=Yes InitialR2T=Perhaps DataPDUInOrder=No";
+    tolerated(&mut offering, Phase::Operational, answered, Deviation::BadAnswer);
+    let (session, _) = offering.finish().unwrap();
+    assert_eq!(session.max_burst_length, Offer::initiator().max_burst_length);
+    assert!(!session.immediate_data && session.initial_r2t && session.data_pdu_in_order);
+    for answer in ["HeaderDigest=MD5", "ErrorRecoveryLevel=2"] {
         let mut initiator = initiator(|_| {});
         initiator.begin();
         let found = error(&mut initiator, Phase::Operational, answer);
@@ -236,23 +267,26 @@ fn reply_inconsistent_with_offered_value_is_rejected() {
 }
 
 #[test]
-fn reply_to_a_key_that_was_not_offered_is_rejected() {
+fn reply_to_a_key_that_was_not_offered_is_ignored() {
     for answer in [
         "MaxBurstLength=Reject",
         "TaskReporting=NotUnderstood",
         "X-com.example.x=NotUnderstood",
         "InitialR2T=Irrelevant",
     ] {
-        let found = error(&mut target(|_| {}), Phase::Operational, answer);
-        assert!(matches!(found, NegotiationError::AnswerToNothing { .. }), "{answer}: {found}");
+        assert_eq!(tolerated(&mut target(|_| {}), Phase::Operational, answer, Deviation::BadAnswer), "");
     }
 }
 
 #[test]
-fn negotiation_fails_if_a_mandatory_reply_is_missing() {
-    let mut offering = initiator(|_| {});
+fn missing_reply_leaves_the_default_within_our_offer() {
+    let mut offering = initiator(|offer| offer.first_burst_length = 4096);
     offering.begin();
-    assert!(matches!(offering.finish(), Err(NegotiationError::Unanswered { .. })));
+    assert_eq!(
+        offering.finish().unwrap().0,
+        SessionParameters { first_burst_length: 4096, ..Default::default() }
+    );
+    assert_eq!(noted(&mut offering), [Deviation::NoAnswer]);
     let mut offering = initiator(|offer| {
         offer.immediate_data = false;
         offer.initial_r2t = true;
@@ -265,6 +299,7 @@ fn negotiation_fails_if_a_mandatory_reply_is_missing() {
     answers(&mut offering, answered);
     let (session, _) = offering.finish().unwrap();
     assert!(!session.immediate_data && session.initial_r2t && session.data_pdu_in_order);
+    assert_eq!(noted(&mut offering), []);
 }
 
 #[test]

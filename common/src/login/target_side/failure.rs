@@ -2,6 +2,7 @@
 
 use super::policy::LoginRefusal;
 use super::reply::Header;
+use crate::deviation::Note;
 use crate::limits::LOGIN_EXCHANGES_MAX;
 use crate::login::chap::ChapError;
 use crate::login::negotiation::NegotiationError;
@@ -27,6 +28,9 @@ pub enum TargetLoginError {
     /// CHAP failed.
     #[error("authentication: {0}")]
     Chap(#[from] ChapError),
+    /// The request has a deviation, and the target is strict.
+    #[error("strict=true refuses {0}")]
+    Strict(Note),
     /// The policy refused the login.
     #[error("login to {} refused: {refusal}", target.as_ref().map_or("a discovery session", IscsiName::as_str))]
     Refused {

@@ -11,8 +11,6 @@ use crate::text::pairs::Pairs;
 #[derive(Debug)]
 pub(super) struct Identity {
     pub(super) port: InitiatorPort,
-    /// InitiatorAlias, if the initiator sent it with its first keys.
-    alias: Option<String>,
     /// The target of a normal session; `None` is a discovery session.
     pub(super) target: Option<IscsiName>,
 }
@@ -31,7 +29,7 @@ impl Identity {
             }
             Some(other) => return Err(E::SessionType { value: other.into() }),
         };
-        Ok(Self { port, alias: text.get(Key::InitiatorAlias).map(str::to_owned), target })
+        Ok(Self { port, target })
     }
 
     pub(super) fn as_request<'a>(&'a self, header: &LoginRequest) -> LoginIdentity<'a> {
@@ -48,9 +46,9 @@ impl Identity {
     }
 }
 
-/// Removes the identity keys (names, SessionType and alias) that a later request repeats. libiscsi repeats
+/// Removes the identity keys (names and SessionType) that a later request repeats. libiscsi repeats
 /// them in the operational stage if it offered CHAP and the target chose None. Fails if a value has changed,
-/// because the new value would bypass the admission check.
+/// because the initiator would then use another session than it expects.
 pub(super) fn strip_repeated_identity(first: &Identity, text: &Pairs) -> Result<Pairs, TargetLoginError> {
     let name = |value: &str| IscsiName::foreign(value).ok();
     let session = if first.target.is_some() { "Normal" } else { "Discovery" };
@@ -61,12 +59,9 @@ pub(super) fn strip_repeated_identity(first: &Identity, text: &Pairs) -> Result<
                 (Key::InitiatorName, name(&pair.value).as_ref() == Some(&first.port.name))
             }
             n if n == Key::TargetName.name() => {
-                (Key::TargetName, first.target.is_some() && name(&pair.value) == first.target)
+                (Key::TargetName, first.target.is_none() || name(&pair.value) == first.target)
             }
             n if n == Key::SessionType.name() => (Key::SessionType, pair.value == session),
-            n if n == Key::InitiatorAlias.name() && first.alias.is_some() => {
-                (Key::InitiatorAlias, first.alias.as_ref() == Some(&pair.value))
-            }
             _ => {
                 rest.push_named(pair.name.clone(), pair.value.clone());
                 continue;
@@ -93,7 +88,7 @@ mod tests {
     fn identity(target: Option<&str>) -> Identity {
         let port =
             InitiatorPort { name: "iqn.2026-11.org.example:i".parse().unwrap(), isid: Isid::default() };
-        Identity { port, alias: Some("node".into()), target: target.map(|name| name.parse().unwrap()) }
+        Identity { port, target: target.map(|name| name.parse().unwrap()) }
     }
 
     #[test]
@@ -103,11 +98,10 @@ mod tests {
             ("InitiatorName", "iqn.2026-11.org.Example:i"),
             ("TargetName", "iqn.2026-11.org.example:t"),
             ("SessionType", "Normal"),
-            ("InitiatorAlias", "node"),
             ("MaxBurstLength", "4096"),
         ]);
         assert_eq!(strip_repeated_identity(&normal, &again).unwrap(), text(&[("MaxBurstLength", "4096")]));
-        let again = text(&[("SessionType", "Discovery")]);
+        let again = text(&[("SessionType", "Discovery"), ("TargetName", "x")]);
         assert_eq!(strip_repeated_identity(&identity(None), &again).unwrap(), Pairs::new());
     }
 
@@ -120,16 +114,11 @@ mod tests {
             ("TargetName", "iqn.2026-11.org.example:u"),
             ("TargetName", ""),
             ("SessionType", "Discovery"),
-            ("InitiatorAlias", "another"),
         ] {
             let result = strip_repeated_identity(&normal, &text(&[(key, value)]));
             assert!(matches!(result, Err(TargetLoginError::LateIdentity { .. })), "{key}={value}");
         }
-        for (key, value) in
-            [("TargetName", "iqn.2026-11.org.example:t"), ("TargetName", "x"), ("SessionType", "Normal")]
-        {
-            let result = strip_repeated_identity(&identity(None), &text(&[(key, value)]));
-            assert!(matches!(result, Err(TargetLoginError::LateIdentity { .. })), "discovery, {key}={value}");
-        }
+        let result = strip_repeated_identity(&identity(None), &text(&[("SessionType", "Normal")]));
+        assert!(matches!(result, Err(TargetLoginError::LateIdentity { .. })));
     }
 }

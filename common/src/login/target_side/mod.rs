@@ -18,7 +18,9 @@
 //! | Start | CSG=1, but the policy requires authentication | Ended, 0201 |
 //! | Security | T, with authentication complete or not required | The stage in NSG |
 //! | Security, Operational | T, with a CHAP step, a reply or text still pending | Unchanged, T=0 |
-//! | Any but Start | A changed ISID, TSIH, CID, task tag, CmdSN, version or stage | Ended, 0200 |
+//! | Security | T, NSG=3, but we have keys to offer | Operational |
+//! | Any but Start | Another stage | Ended, 0200 |
+//! | Any | A [`Deviation`], at a strict target | Ended, 0200 |
 //! | Any | C | Unchanged; the response has no text |
 //!
 //! A response has the T bit set only if the request did. The caller sends the final response ([`FinalReply`])
@@ -43,6 +45,7 @@ pub use reply::{CompletedLogin, FinalReply, LoginOutcome, LoginSession, SessionL
 use super::chap::{ChapError, ChapRandom, ChapTarget};
 use super::negotiation::Negotiation;
 use super::offer::ValidOffer;
+use crate::deviation::{Deviation, Deviations};
 use crate::limits::{DATA_SEGMENT_LEN_DEFAULT, LOGIN_EXCHANGES_MAX};
 use crate::name::{Cid, InitiatorPort, Isid, PortalGroupTag, Tsih};
 use crate::pdu::login::{LoginRequest, LoginResponse, LoginStatus, Stage};
@@ -74,11 +77,13 @@ pub struct TargetLogin {
     negotiation: Negotiation,
     receiver: TextReceiver,
     sender: TextSender,
-    /// The first request's header, whose fields must not change.
+    /// The first request's header, whose session and numbers hold for the whole login.
     first: Option<LoginRequest>,
     /// The initiator's identity, known once its first set of keys has been received in full.
     identity: Option<Identity>,
     admitted: Option<Admitted>,
+    /// Whether our latest text offers keys.
+    has_offered: bool,
     stat_sn: StatSn,
     exchanges: u32,
 }
@@ -132,6 +137,7 @@ impl TargetLogin {
             first: None,
             identity: None,
             admitted: None,
+            has_offered: false,
             stat_sn: StatSn(0),
             exchanges: 0,
         }
@@ -147,7 +153,11 @@ impl TargetLogin {
         policy: &dyn TargetPolicy,
         request: &Pdu<LoginRequest>,
     ) -> Result<TargetStep, Box<LoginFailure>> {
-        self.step(policy, request).map_err(|error| {
+        let step = self.step(policy, request).and_then(|step| match self.negotiation.deviations.first() {
+            Some(note) if self.negotiation.is_strict() => Err(TargetLoginError::Strict(note.clone())),
+            _ => Ok(step),
+        });
+        step.map_err(|error| {
             self.state = State::Ended;
             Box::new(LoginFailure::new(error, &request.header))
         })
@@ -195,13 +205,17 @@ impl TargetLogin {
         self.identity.as_ref().map(|identity| &identity.port)
     }
 
+    /// The initiator's deviations, for logging.
+    pub const fn deviations(&mut self) -> &mut Deviations {
+        &mut self.negotiation.deviations
+    }
+
     fn step(
         &mut self,
         policy: &dyn TargetPolicy,
         request: &Pdu<LoginRequest>,
     ) -> Result<TargetStep, TargetLoginError> {
-        let header = &request.header;
-        self.check_header(header)?;
+        let header = &self.check_header(&request.header)?;
         if self.sender.is_pending() {
             // Our response spans several PDUs, so the initiator may only send an empty request to fetch the
             // next PDU (RFC 7143 §6.2).
@@ -210,7 +224,7 @@ impl TargetLogin {
             }
             return self.answer(header, None);
         }
-        match self.receiver.push(&request.data, header.continues)? {
+        match self.receiver.push(&request.data, header.continues, &mut self.negotiation.deviations)? {
             None => Ok(TargetStep::Send(self.respond(header, false, false, bytes::Bytes::new()))),
             Some(text) => {
                 let reply = self.take_text(policy, header, &text)?;
@@ -220,8 +234,8 @@ impl TargetLogin {
     }
 
     /// Validates a Login Request header against the current state. For the first request, also enters the
-    /// stage that its CSG field names.
-    fn check_header(&mut self, header: &LoginRequest) -> Result<(), TargetLoginError> {
+    /// stage that its CSG field names. Returns the header with the session and numbers of the first request.
+    fn check_header(&mut self, header: &LoginRequest) -> Result<LoginRequest, TargetLoginError> {
         use TargetLoginError as E;
         if self.state == State::Ended {
             return Err(E::AfterTheEnd);
@@ -247,7 +261,7 @@ impl TargetLogin {
                     ("Version-max", first.version_max != header.version_max),
                 ];
                 if let Some(&(field, _)) = changed.iter().find(|(_, changed)| *changed) {
-                    return Err(E::Changed { field });
+                    self.negotiation.deviations.note(Deviation::ChangedField, E::Changed { field });
                 }
             }
         }
@@ -270,13 +284,14 @@ impl TargetLogin {
             // Any initial StatSN is valid. Start at the initiator's ExpStatSN, so that StatSN does not go
             // backwards when the initiator logs in again.
             self.stat_sn = header.exp_stat_sn;
-            self.first = Some(header.clone());
         }
         self.state = match current {
             Stage::SecurityNegotiation => State::Security,
             Stage::OperationalNegotiation | Stage::FullFeaturePhase => State::Operational,
         };
-        Ok(())
+        let &mut LoginRequest { isid, tsih, cid, cmd_sn, .. } =
+            self.first.get_or_insert_with(|| header.clone());
+        Ok(LoginRequest { isid, tsih, cid, cmd_sn, ..header.clone() })
     }
 
     /// Processes the keys of a fully reassembled request and returns the keys to reply with.
@@ -291,6 +306,7 @@ impl TargetLogin {
             _ => Phase::Operational,
         };
         let mut reply = Pairs::new();
+        self.has_offered = false;
         let received = match &self.identity {
             None => {
                 self.admit(policy, header, text, &mut reply)?;
@@ -310,7 +326,9 @@ impl TargetLogin {
             if header.transit {
                 // The T bit means that the initiator has no more keys, so offer the keys that we still need
                 // to negotiate.
-                reply.append(self.negotiation.begin());
+                let offers = self.negotiation.begin();
+                self.has_offered = !offers.is_empty();
+                reply.append(offers);
             }
         }
         Ok(reply)
@@ -329,7 +347,7 @@ impl TargetLogin {
             .admit(&identity.as_request(header))
             .map_err(|refusal| TargetLoginError::Refused { refusal, target: identity.target.clone() })?;
         if let Some(offer) = policy.offer(&identity.as_request(header)) {
-            self.negotiation = Negotiation::new(Role::Target, offer);
+            self.negotiation.set_offer(offer);
         }
         if identity.target.is_none() {
             self.negotiation.set_discovery();
@@ -383,20 +401,17 @@ impl TargetLogin {
             }
             admitted.authentication = state;
             reply.push(Key::AuthMethod, method);
-            if let Some(&(key, _)) = keys.first() {
-                // Reject authentication keys that are sent together with AuthMethod, because the method must
-                // be agreed first (RFC 7143 §12.1).
-                return Err(ChapError::Unexpected { key }.into());
-            }
-            return Ok(reply);
+        } else if let AuthenticationState::Chap(chap) = &mut admitted.authentication {
+            return Ok(chap.receive(&keys)?);
+        } else if let (AuthenticationState::Required(_), Some(&(key, _))) =
+            (&admitted.authentication, keys.first())
+        {
+            return Err(ChapError::Unexpected { key }.into());
         }
-        match &mut admitted.authentication {
-            AuthenticationState::Chap(chap) => reply.append(chap.receive(&keys)?),
-            AuthenticationState::NotRequired | AuthenticationState::Required(_) => {
-                if let Some(&(key, _)) = keys.first() {
-                    return Err(ChapError::Unexpected { key }.into());
-                }
-            }
+        // A method's keys count only after it was agreed (RFC 7143 §12.1).
+        for (key, _) in keys {
+            self.negotiation.forget(key);
+            self.negotiation.deviations.note(Deviation::MisplacedKey, ChapError::Unexpected { key });
         }
         Ok(reply)
     }
@@ -415,11 +430,13 @@ impl TargetLogin {
         let ready = header.transit
             && !piece.continues
             && authenticated
-            && (self.state != State::Operational || self.negotiation.open_key().is_none());
+            && !(self.has_offered && self.negotiation.open_key().is_some());
         if !ready {
             return Ok(TargetStep::Send(self.respond(header, false, piece.continues, piece.data)));
         }
-        if header.next_stage == Stage::FullFeaturePhase {
+        // We may choose an earlier stage than the initiator asks for (RFC 7143 §11.13.1).
+        let has_offers = self.state == State::Security && !self.negotiation.clone().begin().is_empty();
+        if header.next_stage == Stage::FullFeaturePhase && !has_offers {
             return self.complete(header, piece.data);
         }
         self.state = State::Operational;
@@ -492,7 +509,7 @@ impl TargetLogin {
             response.max_cmd_sn = max_cmd_sn;
         }
         if transit {
-            response.next_stage = header.next_stage;
+            response.next_stage = Stage::OperationalNegotiation;
         }
         Pdu::with_data(response, data)
     }

@@ -324,8 +324,6 @@ fn login_completes_only_after_initiator_answers_offered_keys() {
     let policy = Policy::open();
     let asked = send(&mut login, &policy, &request(Op, Some(Full), &names()));
     assert!(!asked.header.transit && shown(&asked.data).contains("HeaderDigest=CRC32C"));
-    let again = send(&mut login, &policy, &request(Op, Some(Full), ""));
-    assert!(!again.header.transit && again.data.is_empty());
     let done = complete(&mut login, &policy, &request(Op, Some(Full), "HeaderDigest=CRC32C"));
     assert!(done.outcome.connection.digests.header);
 }
@@ -338,7 +336,10 @@ fn default_parameters_apply_if_operational_stage_is_skipped() {
     assert_eq!(done.outcome.connection, crate::login::ConnectionParameters::default());
     let offer = Offer { header_digest: DigestPolicy::Require, ..Offer::target() };
     let mut strict = TargetLogin::new(offer.validate().unwrap(), random(1));
-    let failure = fail(&mut strict, &Policy::open(), &request(Sec, Some(Full), &names()));
+    let detour = send(&mut strict, &Policy::open(), &request(Sec, Some(Full), &names())).header;
+    assert_eq!((detour.transit, detour.next_stage), (true, Op));
+    send(&mut strict, &Policy::open(), &request(Op, Some(Full), ""));
+    let failure = fail(&mut strict, &Policy::open(), &request(Op, Some(Full), ""));
     let error = failure.error;
     assert!(
         matches!(error, TargetLoginError::Negotiation(crate::login::NegotiationError::NoCommonValue { .. })),

@@ -125,5 +125,8 @@ fn target_is_omitted_if_all_its_addresses_are_malformed() {
 fn send_targets_response_with_unexpected_key_is_rejected() {
     assert!(matches!(listing("TargetAddress=a:1,1\0"), Err(ListingError::NoTarget { .. })));
     assert!(matches!(listing("SendTargets=All\0"), Err(ListingError::Key { .. })));
+    let other = listing("TargetName=a\0TargetAlias=b\0TargetAddress=c:1,1\0").unwrap();
+    assert_eq!(other.targets[0].addresses.len(), 1);
+    assert_eq!(other.unreadable, [UnreadableEntry::Key("TargetAlias".into())]);
     assert_eq!(listing(""), Ok(Listing::default()));
 }

@@ -27,29 +27,34 @@ fn decoding_keeps_pair_order_and_ignores_extra_nuls() {
 fn values_may_be_utf8() {
     assert_eq!(decode("InitiatorAlias=Knoten Ä\0"), Ok(vec![pair("InitiatorAlias", "Knoten Ä")]));
     assert_eq!(
-        Pairs::decode(b"InitiatorAlias=\xff\0"),
-        Err(TextError::NotUtf8 { key: "InitiatorAlias".into() })
+        Pairs::decode(b"InitiatorName=\xff\0"),
+        Err(TextError::NotUtf8 { key: "InitiatorName".into() })
     );
 }
 
 #[test]
-fn syntax_error_reports_offset() {
-    let offset = |text: &str| match decode(text) {
-        Err(TextError::Grammar { offset, .. }) => Some(offset),
-        _ => None,
-    };
-    assert_eq!(offset("A=1"), Some(0), "the last pair has no NUL");
-    assert_eq!(offset("A=1\0B=2"), Some(4));
-    assert_eq!(offset("A\0"), Some(0), "no equals sign");
-    assert_eq!(offset("A=1\0=2\0"), Some(4), "no name");
-    assert_eq!(offset("A=1\0\0\0 B=2\0"), Some(6));
-    assert_eq!(offset(&format!("{}=1\0", "K".repeat(63))), None);
-    assert_eq!(offset(&format!("{}=1\0", "K".repeat(64))), Some(0));
+fn deviations_are_noted_and_the_other_pairs_kept() {
+    let too_long = format!("A=1\0{}=1\0", "K".repeat(64));
+    for (text, kind, detail) in [
+        (&b"A=1"[..], Deviation::MissingNul, "key A"),
+        (b"B\0A=1\0", Deviation::BadPair, "byte 0"),
+        (b"A=1\0=2\0", Deviation::BadPair, "byte 4"),
+        (b"A=1\0\0\0 B=2\0", Deviation::BadPair, "byte 6"),
+        (too_long.as_bytes(), Deviation::BadPair, "byte 4"),
+        (b"A=1\0InitiatorAlias=\xff\0", Deviation::BadPair, "UTF-8"),
+        (b"A=1\0A=2\0", Deviation::RepeatedKey, "key A"),
+    ] {
+        let mut deviations = Deviations::default();
+        let pairs = Pairs::decode_within(text, TextBounds::NEGOTIATION, &mut deviations);
+        assert_eq!(pairs.unwrap().encode(), "A=1\0");
+        let note = deviations.first().unwrap();
+        assert!(note.kind == kind && note.detail.contains(detail), "{note}");
+    }
 }
 
 #[test]
-fn duplicate_keys_are_rejected_except_target_name_and_address() {
-    assert_eq!(decode("A=1\0A=1\0"), Err(TextError::Repeated { key: "A".into() }));
+fn only_target_name_and_address_may_have_two_values() {
+    assert_eq!(decode("CHAP_N=a\0CHAP_N=b\0"), Err(TextError::Repeated { key: "CHAP_N".into() }));
     let listing = "TargetName=iqn.2026-11.org:a\0TargetAddress=a:1,1\0TargetAddress=b:1,1\0TargetName=iqn.2026-11.org:b\0";
     assert_eq!(decode(listing).map(|pairs| pairs.len()), Ok(4));
 }

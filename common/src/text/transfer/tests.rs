@@ -12,8 +12,12 @@ fn text_split_at_any_byte_is_reassembled() {
     for cut in 0..=text.len() {
         let mut receiver = TextReceiver::default();
         let (head, tail) = text.split_at(cut);
-        assert_eq!(receiver.push(head, true), Ok(None));
-        assert_eq!(receiver.push(tail, false), Ok(Some(whole.clone())), "cut at {cut}");
+        assert_eq!(receiver.push(head, true, &mut Deviations::default()), Ok(None));
+        assert_eq!(
+            receiver.push(tail, false, &mut Deviations::default()),
+            Ok(Some(whole.clone())),
+            "cut at {cut}"
+        );
         assert!(receiver.buffer.is_empty());
     }
 }
@@ -22,11 +26,14 @@ fn text_split_at_any_byte_is_reassembled() {
 fn multi_pdu_text_over_the_length_limit_is_rejected() {
     let piece = vec![b'A'; TEXT_LEN_MAX / 2];
     let mut receiver = TextReceiver::default();
-    assert_eq!(receiver.push(&piece, true), Ok(None));
-    assert_eq!(receiver.push(&piece, true), Ok(None));
-    assert_eq!(receiver.push(b"A", true), Err(TextError::TooLong { limit: TEXT_LEN_MAX }));
+    assert_eq!(receiver.push(&piece, true, &mut Deviations::default()), Ok(None));
+    assert_eq!(receiver.push(&piece, true, &mut Deviations::default()), Ok(None));
     assert_eq!(
-        receiver.push(b"", false),
+        receiver.push(b"A", true, &mut Deviations::default()),
+        Err(TextError::TooLong { limit: TEXT_LEN_MAX })
+    );
+    assert_eq!(
+        receiver.push(b"", false, &mut Deviations::default()),
         Err(TextError::TooLong { limit: TEXT_LEN_MAX }),
         "every PDU must be rejected once the length limit is exceeded"
     );
@@ -38,19 +45,28 @@ fn send_targets_response_has_its_own_length_limit() {
     let pair = format!("TargetName=iqn.2026-11.org.example:{}\0", "x".repeat(100));
     let pieces = LISTING_LEN_MAX / pair.len();
     for _ in 0..pieces {
-        assert_eq!(receiver.push(pair.as_bytes(), true), Ok(None));
+        assert_eq!(receiver.push(pair.as_bytes(), true, &mut Deviations::default()), Ok(None));
     }
-    assert_eq!(receiver.push(b"", false).unwrap().map(|pairs| pairs.len()), Some(pieces));
-    assert_eq!(receiver.push(pair.as_bytes(), true), Err(TextError::TooLong { limit: LISTING_LEN_MAX }));
+    assert_eq!(
+        receiver.push(b"", false, &mut Deviations::default()).unwrap().map(|pairs| pairs.len()),
+        Some(pieces)
+    );
+    assert_eq!(
+        receiver.push(pair.as_bytes(), true, &mut Deviations::default()),
+        Err(TextError::TooLong { limit: LISTING_LEN_MAX })
+    );
 }
 
 #[test]
 fn text_length_limit_is_cumulative_across_messages() {
     let mut receiver = TextReceiver::default();
     let text = format!("K={}\0", "x".repeat(TEXT_LEN_MAX / 2 - 3));
-    assert!(receiver.push(text.as_bytes(), false).is_ok());
-    assert!(receiver.push(text.as_bytes(), false).is_ok());
-    assert_eq!(receiver.push(b"A=\0", false), Err(TextError::TooLong { limit: TEXT_LEN_MAX }));
+    assert!(receiver.push(text.as_bytes(), false, &mut Deviations::default()).is_ok());
+    assert!(receiver.push(text.as_bytes(), false, &mut Deviations::default()).is_ok());
+    assert_eq!(
+        receiver.push(b"A=\0", false, &mut Deviations::default()),
+        Err(TextError::TooLong { limit: TEXT_LEN_MAX })
+    );
 }
 
 #[test]
@@ -75,7 +91,7 @@ proptest! {
         loop {
             let piece = sender.next_piece(limit);
             prop_assert!(piece.data.len() <= limit as usize);
-            let received = receiver.push(&piece.data, piece.continues).unwrap();
+            let received = receiver.push(&piece.data, piece.continues, &mut Deviations::default()).unwrap();
             prop_assert_eq!(received.is_some(), !piece.continues);
             if let Some(received) = received {
                 prop_assert_eq!(&received, &pairs);

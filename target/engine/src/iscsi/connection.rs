@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use lunkeep_common::name::{Cid, PortalGroupTag};
 use lunkeep_common::pdu::{Digests, FrameError, FrameLimits, Framer};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
@@ -27,7 +28,7 @@ use super::wire::Wire;
 use super::{dispatch, lifecycle};
 use crate::faults::{InjectedConnectionFault, InjectedDelay};
 use crate::reactor::Socket;
-use crate::session::ConnectionFault;
+use crate::session::{ConnectionFault, SessionSettings};
 
 /// Size limit of the transmit buffer, enough for several maximum bursts. Further responses stay in the
 /// session, where they can still be aborted.
@@ -35,6 +36,9 @@ const TRANSMIT_HIGH_WATER: usize = 4 << 20;
 
 /// Time limit for sending a connection's last PDUs, such as a logout response or a Reject.
 const FLUSH_TIME: Duration = Duration::from_secs(2);
+
+/// Limit of each time that the kernel gets for detecting a dead host. It refuses much longer ones.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Why a connection ended abnormally.
 #[derive(Debug, thiserror::Error)]
@@ -102,6 +106,7 @@ async fn log_in(
     place: LoginSlot,
 ) -> Result<Option<Connection>, ConnectionError> {
     socket.stream().set_nodelay(true)?;
+    detect_dead_host(&socket, &shared.settings.session)?;
     let route = Route { initiator: peer, target: socket.stream().local_addr()? };
     let mut wire = Wire {
         route,
@@ -136,7 +141,7 @@ async fn log_in(
     if session.target.is_some() {
         shared.sessions.savers.save_one().await;
     }
-    wire.enter_full_feature(&login);
+    wire.enter_full_feature(&login, &session.lock());
     Ok(Some(Connection {
         shared: shared.clone(),
         session,
@@ -145,6 +150,17 @@ async fn log_in(
         timer: Box::pin(tokio::time::sleep(FLUSH_TIME)),
         busy_poll: BusyPoll::default(),
     }))
+}
+
+/// Makes the kernel fail the connection when the peer's TCP stack has acknowledged nothing, or its receive
+/// window has stayed closed, for both ping times together (tcp(7)). An idle program need not answer for that.
+fn detect_dead_host(socket: &Socket, settings: &SessionSettings) -> io::Result<()> {
+    let second = Duration::from_secs(1);
+    let idle = settings.ping_interval.clamp(second, PROBE_TIME_MAX);
+    let timeout = settings.ping_timeout.clamp(second, PROBE_TIME_MAX);
+    let socket = SockRef::from(socket.stream());
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(idle).with_interval(second.max(timeout / 3)))?;
+    socket.set_tcp_user_timeout(Some(idle + timeout))
 }
 
 /// A connection in the full feature phase.
@@ -196,9 +212,14 @@ impl Connection {
             }
         }
         let received = receive(session, link.cid, wire);
-        if let Some(is_serial) = session.lock().take_serial() {
+        let (serial, deviations) = {
+            let mut machine = session.lock();
+            (machine.take_serial(), machine.take_deviations())
+        };
+        if let Some(is_serial) = serial {
             wire.socket.record_commands(is_serial);
         }
+        shared.log_deviations(&session.initiator.name, deviations);
         dispatch::pump(session, shared);
         received
     }
@@ -294,7 +315,7 @@ impl Connection {
         }
         if matches!(outcome, Err(ConnectionError::Cut)) {
             // Send a TCP reset and discard unsent data.
-            let _ = socket2::SockRef::from(wire.socket.stream()).set_linger(Some(Duration::ZERO));
+            let _ = SockRef::from(wire.socket.stream()).set_linger(Some(Duration::ZERO));
         } else {
             // Send the queued PDUs, which tell the peer why the connection is closing. Use a timeout, in case
             // the peer has stopped reading.

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 
+use lunkeep_common::deviation::{Logged, Note};
 use lunkeep_common::login::chap::ChapAlgorithm;
 use lunkeep_common::login::offer::ValidOffer;
 use lunkeep_common::login::target_side::Authentication;
@@ -58,6 +59,7 @@ pub(crate) struct Shared {
     /// Rate-limits the log of failed connections.
     pub(crate) failures: LogLimit,
     pub(crate) duplicates: Duplicates,
+    deviations: parking_lot::Mutex<Logged>,
     pub(crate) traces: Arc<Traces>,
     pub(crate) logins: Arc<Logins>,
     /// Discovery sessions.
@@ -125,6 +127,7 @@ impl Shared {
             faults: Arc::default(),
             failures: LogLimit::default(),
             duplicates: Duplicates::default(),
+            deviations: parking_lot::Mutex::default(),
             traces: Arc::default(),
             logins: Arc::new(Logins::new(settings.logins_max)),
             discoveries: Arc::new(Logins::new(DISCOVERY_SESSIONS_MAX)),
@@ -142,6 +145,23 @@ impl Shared {
 
     pub(super) fn admits_discovery(&self, peer: IpAddr) -> bool {
         self.discovery_sources.read().admits(peer)
+    }
+
+    /// The offer for discovery sessions, which are strict if all targets are. Pass the locked topology.
+    pub(super) fn discovery_offer(&self, topology: &Topology) -> ValidOffer {
+        let mut offers = topology.targets.values().map(|target| target.logins.offer.as_ref());
+        let mut offer = self.offer.clone();
+        offer.is_strict = offers.len() > 0 && offers.all(|own| own.is_some_and(|own| own.is_strict));
+        offer
+    }
+
+    /// Logs each kind of deviation once for an initiator name.
+    pub(super) fn log_deviations(&self, initiator: &IscsiName, notes: Vec<Note>) {
+        for note in notes {
+            if self.deviations.lock().is_first(initiator.as_str(), note.kind) {
+                tracing::warn!(%initiator, deviation = %note, "accepted a deviation from RFC 7143");
+            }
+        }
     }
 
     pub(super) fn is_single_path(&self, initiator: &IscsiName) -> bool {

@@ -34,11 +34,11 @@ pub(super) struct Wire {
 
 impl Wire {
     /// Activates the digests and segment length negotiated at login.
-    pub(super) fn enter_full_feature(&mut self, login: &LoginOutcome) {
+    pub(super) fn enter_full_feature(&mut self, login: &LoginOutcome, session: &Session) {
         let parameters = &login.connection;
         self.digests = parameters.digests;
         self.framer.set_digests(self.digests);
-        let data_segment_len = parameters.max_recv_data_segment_length;
+        let data_segment_len = session.segment_len_max(parameters.max_recv_data_segment_length);
         self.framer.set_limits(FrameLimits { data_segment_len, ..FrameLimits::default() });
     }
 

@@ -9,6 +9,8 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
+use lunkeep_common::deviation::{Deviation, Deviations};
+use lunkeep_common::limits::{DATA_SEGMENT_LEN_DEFAULT, DATA_SEGMENT_LEN_MIN};
 use lunkeep_common::pdu::{DataOut, TargetTransferTag};
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 use lunkeep_common::serial::{DataSn, R2tSn};
@@ -311,6 +313,33 @@ impl DataOutTransfer {
         let sent = self.next_r2t_sn.0;
         let end = if run_length == 0 { sent } else { beg_run.checked_add(run_length)? };
         (beg_run < end && end <= sent).then_some(beg_run..end)
+    }
+
+    /// At error recovery level 0, lets [`DataOutTransfer::receive`] accept a wrong DataSN or an early F bit.
+    /// It still checks the tag and the offset, which decide where the data goes.
+    pub(super) fn repair(&mut self, header: &mut DataOut, len: usize, deviations: &mut Deviations) {
+        let is_only = self.outstanding.len() == 1;
+        let r2t = self.outstanding.front_mut().filter(|first| first.ttt == header.ttt);
+        let data_sn = r2t.as_ref().map_or(self.next_unsolicited_sn, |r2t| r2t.next_data_sn);
+        // Clients miscount only when data needs several PDUs, and `iscsi-test-cu` expects short writes with a
+        // wrong DataSN to fail.
+        if header.data_sn != data_sn && self.expected > DATA_SEGMENT_LEN_DEFAULT {
+            deviations.note(
+                Deviation::WrongNumber,
+                format_args!("Data-Out has {:?}, expected {data_sn:?}", header.data_sn),
+            );
+            header.data_sn = data_sn;
+        }
+        // The minimum length bounds the number of R2Ts.
+        if let (Some(r2t), Ok(len)) = (r2t, u32::try_from(len))
+            && header.is_final
+            && is_only
+            && (DATA_SEGMENT_LEN_MIN..r2t.length - r2t.received).contains(&len)
+        {
+            deviations.note(Deviation::BurstLength, DataOutError::TooLittle);
+            r2t.length = r2t.received + len;
+            self.requested = r2t.offset + r2t.length;
+        }
     }
 
     /// Validates and stores a Data-Out PDU.

@@ -32,7 +32,13 @@ pub(super) enum Admission {
 
 impl Memory {
     /// Accounts for the data of `pdu` and for the unsolicited data that it announces, or drops the data.
-    pub(super) fn admit(&self, pdu: &mut InitiatorPdu, first_burst_length: u32) -> Admission {
+    /// `is_promised` says whether the command window has reserved a first burst for each slot.
+    pub(super) fn admit(
+        &self,
+        pdu: &mut InitiatorPdu,
+        first_burst_length: u32,
+        is_promised: bool,
+    ) -> Admission {
         let bytes = match &pdu.header {
             InitiatorHeader::ScsiCommand(command)
                 if is_exempt(command) && pdu.data.len() <= RESERVATION_LIST_LEN_MAX as usize =>
@@ -51,6 +57,7 @@ impl Memory {
             return Admission::Kept(None);
         }
         if matches!(&pdu.header, InitiatorHeader::ScsiCommand(command) if !command.immediate)
+            && is_promised
             && bytes <= first_burst_length as usize
         {
             return Admission::Kept(Some(self.account.take_promised(bytes as u64)));

@@ -22,6 +22,7 @@
 mod connection;
 mod data_in;
 mod data_out;
+mod deviations;
 mod event;
 mod fence;
 mod memory;
@@ -44,6 +45,7 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lunkeep_common::deviation::Deviations;
 use lunkeep_common::login::{ConnectionParameters, SessionParameters, SessionState, ValidOffer};
 use lunkeep_common::name::Cid;
 use lunkeep_common::pdu::async_message::AsyncEvent;
@@ -109,9 +111,10 @@ pub struct SessionSettings {
     /// budget, it ends at 1.5 times the quota. A command that has started solicits all of its data, even if
     /// that exceeds the quota.
     pub solicited_bytes_max: u64,
-    /// Idle time after which the target pings a connection with NOP-In.
+    /// Silence after which the target probes a connection: with NOP-In if it waits for the initiator, and
+    /// otherwise with TCP keepalives.
     pub ping_interval: Duration,
-    /// Time to wait for the ping's response before closing the connection.
+    /// Time to wait for the probe's response before closing the connection.
     pub ping_timeout: Duration,
     /// Above error recovery level 0: the timeout for requesting missing data again, and for sending a NOP-In
     /// with the current sequence numbers when a status stays unacknowledged.
@@ -195,6 +198,7 @@ pub struct Session {
     ending: bool,
     /// Number of protocol errors so far, to limit logging.
     protocol_errors: u32,
+    deviations: Deviations,
 }
 
 /// An outstanding request other than a SCSI command.
@@ -284,6 +288,7 @@ impl Session {
             serial: None,
             ending: false,
             protocol_errors: 0,
+            deviations: Deviations::default(),
         }
     }
 
@@ -400,7 +405,11 @@ impl Session {
         Some(overdue.map_or(timeout, |overdue| overdue.min(timeout)))
     }
 
-    /// Pings an idle connection with NOP-In. Above error recovery level 0, also requests overdue data again.
+    /// Pings a silent connection with NOP-In if the target waits for it. Above error recovery level 0, also
+    /// requests overdue data again.
+    ///
+    /// A blocking client answers no ping between its commands, so an idle connection gets none. The caller
+    /// must detect a dead host by other means, such as TCP keepalives.
     ///
     /// # Errors
     /// Returns [`ConnectionFault::PingTimeout`] if the ping was not answered in time.
@@ -409,7 +418,17 @@ impl Session {
         self.handle_closed_window(now);
         let (settings, recovers) = (self.settings, self.recovers());
         let ttt = self.allocate_ttt();
+        let needs_answer = self.offer.pings_idle
+            || self.fences.is_active()
+            || !self.held.is_empty()
+            || self.tasks.values().any(|task| task.cid == cid && !task.out.is_idle());
         match self.connection_mut(cid) {
+            Some(connection)
+                if !needs_answer && connection.queue.is_empty() && connection.retained.is_empty() =>
+            {
+                connection.record_activity(now);
+                Ok(())
+            }
             Some(connection) => connection.handle_timeout(&settings, ttt, recovers, now),
             None => Ok(()),
         }

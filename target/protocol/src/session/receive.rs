@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use lunkeep_common::deviation::Deviation;
 use lunkeep_common::name::Cid;
 use lunkeep_common::pdu::framer::RawPdu;
 use lunkeep_common::pdu::logout::{LogoutReason, LogoutResult};
@@ -55,13 +56,10 @@ impl Session {
             _ => return Ok(()),
         }
         let bhs = raw.bhs;
-        let pdu = match InitiatorPdu::decode(raw) {
+        let pdu = match self.decode(cid, raw) {
             Ok(pdu) => pdu,
-            Err(error) => {
-                if self.should_log_error() {
-                    tracing::warn!(cid = cid.0, %error, "rejected a PDU");
-                }
-                self.reject(cid, error.reject_reason(), bhs);
+            Err(reason) => {
+                self.reject(cid, reason, bhs);
                 self.check_backlog(cid)?;
                 return self.skip_rejected(&bhs);
             }
@@ -94,6 +92,20 @@ impl Session {
             // Silently ignore a duplicate or out-of-window CmdSN (RFC 7143 §4.2.2.1).
             Arrival::Duplicate | Arrival::OutOfWindow => Ok(()),
         }
+    }
+
+    fn decode(&mut self, cid: Cid, mut raw: RawPdu) -> Result<InitiatorPdu, RejectReason> {
+        self.repair(cid, &mut raw)?;
+        let pdu = InitiatorPdu::decode(raw).map_err(|error| {
+            if self.should_log_error() {
+                tracing::warn!(cid = cid.0, %error, "rejected a PDU");
+            }
+            error.reject_reason()
+        })?;
+        if let Some(Numbering { cmd_sn, immediate: false }) = numbering(&pdu.header) {
+            self.follow_cmd_sn(cmd_sn)?;
+        }
+        Ok(pdu)
     }
 
     /// Consumes the CmdSN of a request with an invalid header, so that later requests do not wait for it.
@@ -244,7 +256,10 @@ impl Session {
             return Admission::Refused;
         }
         let first_burst_length = self.bursts.first_burst_length;
-        self.memory.as_ref().map_or(Admission::Kept(None), |memory| memory.admit(pdu, first_burst_length))
+        let is_promised = self.takes_unsolicited();
+        self.memory
+            .as_ref()
+            .map_or(Admission::Kept(None), |memory| memory.admit(pdu, first_burst_length, is_promised))
     }
 
     fn execute(
@@ -474,22 +489,26 @@ impl Session {
         Ok(())
     }
 
-    /// Enforces ImmediateData, InitialR2T and FirstBurstLength (RFC 7143 §11.3.1, §13.10, §13.11, §13.14).
+    /// Checks ImmediateData, InitialR2T and FirstBurstLength (RFC 7143 §13.10, §13.11, §13.14). They only
+    /// limit memory, for which `admit` has accounted.
     fn check_unsolicited(
-        &self,
+        &mut self,
         command: &ScsiCommand,
         expected_out: u32,
         immediate: &Bytes,
     ) -> Result<(), RejectReason> {
-        let limit = expected_out.min(self.bursts.first_burst_length) as usize;
-        let allowed = self.parameters.immediate_data && immediate.len() <= limit;
-        if !immediate.is_empty() && !allowed {
+        let wrong = if immediate.len() > expected_out as usize {
             return Err(RejectReason::ProtocolError);
-        }
-        if !command.is_final && (self.parameters.initial_r2t || !command.write) {
-            return Err(RejectReason::ProtocolError);
-        }
-        Ok(())
+        } else if !immediate.is_empty() && !self.parameters.immediate_data {
+            "a command carries data despite ImmediateData=No"
+        } else if immediate.len() > self.bursts.first_burst_length as usize {
+            "a command carries more data than FirstBurstLength"
+        } else if !command.is_final && self.parameters.initial_r2t {
+            "a command announces Data-Out despite InitialR2T=Yes"
+        } else {
+            return Ok(());
+        };
+        self.tolerate(Deviation::UnsolicitedData, wrong)
     }
 
     fn receive_data_out(&mut self, cid: Cid, header: &DataOut, data: Bytes) -> Result<(), RejectReason> {
@@ -510,7 +529,11 @@ impl Session {
         let taken = if recovers {
             task.out.receive_or_recover(header, data, &bursts)
         } else {
-            task.out.receive(header, data, &bursts).map(|()| Taken::Data)
+            let mut header = header.clone();
+            if !self.offer.is_strict {
+                task.out.repair(&mut header, data.len(), &mut self.deviations);
+            }
+            task.out.receive(&header, data, &bursts).map(|()| Taken::Data)
         };
         match taken {
             Ok(Taken::Data) => {

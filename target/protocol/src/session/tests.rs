@@ -102,6 +102,12 @@ impl Peer {
         Self { session, now, cmd_sn }
     }
 
+    fn strict() -> Self {
+        let mut peer = Self::normal();
+        peer.session.offer.is_strict = true;
+        peer
+    }
+
     fn normal() -> Self {
         Self::new(SessionKind::Normal, |_, _, _| {})
     }
@@ -406,15 +412,7 @@ fn out_of_order_data_fails_command() {
 }
 
 #[test]
-fn unnegotiated_unsolicited_data_is_rejected() {
-    let mut peer = Peer::new(SessionKind::Normal, |session, _, _| session.immediate_data = false);
-    let command = ScsiCommand { write: true, ..peer.command(1, 512) };
-    peer.send(command, &[1; 512]);
-    assert_eq!(peer.rejected(), RejectReason::ProtocolError);
-    let mut peer = Peer::new(SessionKind::Normal, |session, _, _| session.initial_r2t = true);
-    let command = ScsiCommand { write: true, is_final: false, ..peer.command(1, 512) };
-    peer.send(command, &[]);
-    assert_eq!(peer.rejected(), RejectReason::ProtocolError);
+fn immediate_data_beyond_the_transfer_length_is_rejected() {
     let mut peer = Peer::normal();
     let command = ScsiCommand { write: true, ..peer.command(1, 512) };
     peer.send(command, &[1; 513]);
@@ -547,8 +545,14 @@ fn reply_to_nop_out_echoes_data_and_advances_stat_sn() {
 }
 
 #[test]
-fn idle_connection_is_pinged_then_dropped() {
+fn idle_connection_is_pinged_and_dropped_only_on_request() {
     let mut peer = Peer::normal();
+    for _ in 0..10 {
+        peer.now = peer.session.poll_timeout(CID, peer.now).unwrap();
+        peer.session.handle_timeout(CID, peer.now).unwrap();
+        assert!(peer.sent().is_empty());
+    }
+    peer.session.offer.pings_idle = true;
     assert_eq!(peer.session.poll_timeout(CID, peer.now), Some(peer.now + Duration::from_secs(10)));
     peer.now += Duration::from_secs(10);
     peer.session.handle_timeout(CID, peer.now).unwrap();

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use lunkeep_common::deviation::Deviations;
 use lunkeep_common::login::Negotiation;
 use lunkeep_common::name::{Cid, IscsiName};
 use lunkeep_common::pdu::reject::RejectReason;
@@ -61,7 +62,8 @@ impl Session {
             return Err(RejectReason::InvalidPduField);
         }
         if !(text.sender.is_pending() && data.is_empty() && !request.continues) {
-            let received = match text.receiver.push(data, request.continues) {
+            let mut deviations = Deviations::default();
+            let received = match text.receiver.push(data, request.continues, &mut deviations) {
                 Ok(received) => received,
                 Err(error) => {
                     if self.should_log_error() {
@@ -82,7 +84,7 @@ impl Session {
                 });
                 return Ok(());
             };
-            let answer = self.answer_text(cid, &pairs)?;
+            let answer = self.answer_text(cid, &pairs, deviations)?;
             let Some(connection) = self.connection_mut(cid) else { return Ok(()) };
             connection.text.sender.begin(&answer);
         }
@@ -102,7 +104,12 @@ impl Session {
         connection.push(Item::Text { itt: request.itt, ttt, is_final, continues, data });
     }
 
-    fn answer_text(&mut self, cid: Cid, pairs: &Pairs) -> Result<Pairs, RejectReason> {
+    fn answer_text(
+        &mut self,
+        cid: Cid,
+        pairs: &Pairs,
+        deviations: Deviations,
+    ) -> Result<Pairs, RejectReason> {
         let mut answer = Pairs::new();
         let mut rest = Pairs::new();
         for pair in pairs {
@@ -113,6 +120,7 @@ impl Session {
             }
         }
         let mut negotiation = Negotiation::new(Role::Target, self.offer.clone());
+        negotiation.deviations = deviations;
         if self.kind == SessionKind::Discovery {
             negotiation.set_discovery();
         }
@@ -125,6 +133,9 @@ impl Session {
                 return Err(RejectReason::ProtocolError);
             }
         };
+        for note in negotiation.deviations.take() {
+            self.tolerate(note.kind, note.detail)?;
+        }
         answer.append(received.answers);
         if let (Some(connection), Some(len)) =
             (self.connection_mut(cid), negotiation.peer_max_recv_data_segment_length())

@@ -136,13 +136,17 @@ impl Session {
         if is_covered { self.advance_to(self.window.max_cmd_sn()) } else { self.renew_window() }
     }
 
+    /// Whether unsolicited data was negotiated, so that open slots have memory reserved for it.
+    pub(super) const fn takes_unsolicited(&self) -> bool {
+        self.parameters.immediate_data || !self.parameters.initial_r2t
+    }
+
     /// Recalculates the memory reserved for unsolicited data, and opens as many slots as that memory covers.
     pub(super) fn renew_window(&mut self) {
-        let takes_data = self.parameters.immediate_data || !self.parameters.initial_r2t;
         let (open, wanted) =
             (self.slots_up_to(self.flow.max_cmd_sn), self.slots_up_to(self.window.max_cmd_sn()));
         let promised = match &self.memory {
-            Some(memory) if takes_data && self.kind == SessionKind::Normal => {
+            Some(memory) if self.takes_unsolicited() && self.kind == SessionKind::Normal => {
                 let hung: usize = self.flow.hung.values().sum();
                 let healthy = u32::try_from(self.tasks.len() - hung).unwrap_or(u32::MAX);
                 let spare = if self.flow.has_several_luns { SPARE_SLOTS } else { RESERVATION_SLOTS };

@@ -206,7 +206,9 @@ fn serve(args: &Args, directory: &RunDirectory) -> io::Result<ExitCode> {
     let (read, fallback_state) = (launch.read, Some(state.path.clone()));
     launch.read = Box::new(move || {
         let mut spec = ServeSpec { fallback_state: fallback_state.clone(), is_tgtd: true, ..read()? };
-        (spec.settings.session.ping_interval, spec.settings.session.ping_timeout) = nop.ping();
+        if let Some(times) = nop.ping() {
+            (spec.settings.session.ping_interval, spec.settings.session.ping_timeout) = times;
+        }
         Ok(spec)
     });
     let (started, server) = mpsc::channel();
@@ -295,7 +297,7 @@ mod tests {
             Iscsi::parse("portal=127.0.0.1,nop_interval=1,nop_count=3,portal=[::1]:9,portal=:7,").unwrap();
         let portals = Vec::from_iter(iscsi.portals.iter().map(ToString::to_string));
         assert_eq!(portals, ["127.0.0.1:3260", "[::1]:9", "0.0.0.0:7"]);
-        assert_eq!(iscsi.nop.ping(), (Duration::from_secs(1), Duration::from_secs(3)));
+        assert_eq!(iscsi.nop.ping(), Some((Duration::from_secs(1), Duration::from_secs(3))));
         assert_eq!(
             Iscsi::parse("nop_intervall=1").unwrap_err().to_string(),
             "nop_intervall=1 is not supported"

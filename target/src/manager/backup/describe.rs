@@ -158,7 +158,7 @@ pub(super) fn restorable(
         let portal = |listen| PortalConfig { listen, announce: None, group: PortalGroupTag(1) };
         spec.portals = inventory.server.portals().into_iter().map(portal).collect();
         spec.default_portals = false;
-        // A configuration file cannot turn pings off, as tgt does.
+        // The ping times of `tgtd` may be longer than a configuration file allows.
         let (session, usual) = (&mut spec.settings.session, ServeSpec::default().settings.session);
         (session.ping_interval, session.ping_timeout) = (usual.ping_interval, usual.ping_timeout);
     }

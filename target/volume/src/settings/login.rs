@@ -49,6 +49,12 @@ pub struct LoginKeys {
     pub(crate) default_time2wait: Option<u16>,
     /// DefaultTime2Retain, in seconds. Values: 0 to 3600.
     pub(crate) default_time2retain: Option<u16>,
+    /// Refuse the [deviations](deviations.md) that are otherwise logged, to test a client.
+    /// Discovery is strict if all targets are. Default: `false`.
+    pub(crate) strict: Option<bool>,
+    /// Ping idle initiators too, and close their connection if they do not answer. This detects a dead host
+    /// behind a TCP proxy, but cuts off blocking clients. Default: `false`.
+    pub(crate) ping_idle: Option<bool>,
 }
 
 fn preset(name: Option<&str>, server: &Offer) -> Result<Offer, SettingError> {
@@ -122,7 +128,10 @@ impl LoginKeys {
             default_time2retain: self.default_time2retain.unwrap_or(base.default_time2retain),
             ..base
         };
-        offer.validate().map_err(SettingError::value)
+        let mut offer = offer.validate().map_err(SettingError::value)?;
+        offer.is_strict = self.strict.unwrap_or_default();
+        offer.pings_idle = self.ping_idle.unwrap_or_default();
+        Ok(offer)
     }
 
     /// Validates these login keys by applying them to the default login offer. Their validity does not depend
@@ -150,6 +159,8 @@ impl LoginKeys {
             error_recovery_level: Some(offer.error_recovery_level),
             default_time2wait: Some(offer.default_time2wait),
             default_time2retain: Some(offer.default_time2retain),
+            strict: Some(offer.is_strict),
+            ping_idle: Some(offer.pings_idle),
         })
     }
 

@@ -18,7 +18,6 @@ fn grow_snapshot_and_clone_work_through_standby() {
     let group = Group::on(pool, 2);
     group.ctl(0, &["gateway", "drain", "b"]);
     let write = |lba, byte| {
-        // A gateway drops a session that has not answered its pings during a slow command.
         let mut peer = session(&group, 0);
         wait_for("a write", || (peer.write16(0, lba, &[byte; 512], 512).status == 0).then_some(()))
     };

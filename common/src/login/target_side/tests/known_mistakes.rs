@@ -83,18 +83,7 @@ fn transition_to_same_or_earlier_stage_fails_login() {
 }
 
 #[test]
-fn key_sent_in_wrong_stage_fails_login() {
-    for (stage, key) in [(Sec, "HeaderDigest=None"), (Op, "AuthMethod=None"), (Op, "SendTargets=All")] {
-        let pairs = format!("{} {key}", names());
-        let failure = fail(&mut login(), &Policy::open(), &request(stage, None, &pairs));
-        assert_eq!(failure.error.status(), LoginStatus::InitiatorError);
-        let name = key.split('=').next().unwrap();
-        assert!(failure.error.to_string().contains(name), "{}", failure.error);
-    }
-}
-
-#[test]
-fn login_fails_if_header_fields_change_between_requests() {
+fn first_request_decides_session_and_numbers() {
     type Change = fn(&mut LoginRequest);
     let changes: [(&str, Change); 7] = [
         ("ISID", |header| header.isid = Isid([0; 6])),
@@ -110,9 +99,13 @@ fn login_fails_if_header_fields_change_between_requests() {
         send(&mut login, &policy, &request(Sec, Some(Op), &names()));
         let mut next = request(Op, Some(Full), "");
         change(&mut next.header);
-        let failure = fail(&mut login, &policy, &next);
-        assert_eq!(failure.error, TargetLoginError::Changed { field });
-        assert_eq!(failure.response.unwrap().header.status, LoginStatus::InitiatorError);
+        let completed = complete(&mut login, &policy, &next);
+        assert_eq!(completed.outcome.initiator.isid, ISID);
+        assert_eq!((completed.outcome.cid, completed.outcome.initial_cmd_sn), (Cid(1), CmdSn(0x20)));
+        assert!(matches!(completed.outcome.login, SessionLogin::New(_)));
+        let response = completed.reply.respond(TSIH, &CommandWindow::new(CmdSn(0x20), 32));
+        assert_eq!(response.header.itt, next.header.itt);
+        assert!(login.deviations().first().unwrap().detail.starts_with(field));
     }
 }
 

@@ -1,5 +1,8 @@
 //! Logs in on a connection, following redirections.
 
+use std::sync::{LazyLock, Mutex, PoisonError};
+
+use lunkeep_common::deviation::{Logged, Note};
 use lunkeep_common::limits::AHS_LEN_MAX;
 use lunkeep_common::login::ChapRandom;
 use lunkeep_common::login::initiator_side::{
@@ -129,6 +132,7 @@ async fn exchange(
         match machine.handle(&response) {
             InitiatorStep::Send(request) => sender.push(&request).map_err(lost)?,
             InitiatorStep::Done(established) => {
+                log_deviations(portal, machine.deviations().take());
                 let connection = &established.connection;
                 let limits = FrameLimits {
                     data_segment_len: connection.max_recv_data_segment_length,
@@ -147,6 +151,16 @@ async fn exchange(
                 return Ok(End::Redirect(address));
             }
             InitiatorStep::Failed(error) => return Err(Error::Login { portal: portal.clone(), error }),
+        }
+    }
+}
+
+/// Logs each kind of deviation once for a portal, however often the process logs in there.
+fn log_deviations(portal: &TargetAddress, notes: Vec<Note>) {
+    static LOGGED: LazyLock<Mutex<Logged>> = LazyLock::new(Mutex::default);
+    for note in notes {
+        if LOGGED.lock().unwrap_or_else(PoisonError::into_inner).is_first(&portal.to_string(), note.kind) {
+            warn!(%portal, deviation = %note, "accepted a deviation from RFC 7143");
         }
     }
 }

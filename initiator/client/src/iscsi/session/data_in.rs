@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
+use lunkeep_common::deviation::{Deviation, Deviations};
 use lunkeep_common::pdu::data_in::DataIn;
 use lunkeep_common::serial::DataSn;
 
@@ -124,15 +125,19 @@ impl DataInBuffer {
         self.early.clear();
     }
 
-    /// Accepts a PDU, which must be the next in order.
+    /// Accepts a PDU, whose offset must be the next in order.
     pub(super) fn push(
         &mut self,
         header: &DataIn,
         data: Segment,
         memory: &mut Memory,
+        deviations: &mut Deviations,
     ) -> Result<(), DataInFault> {
         if header.data_sn != self.next_sn {
-            return Err(DataInFault::DataSn { expected: self.next_sn, found: header.data_sn });
+            deviations.note(
+                Deviation::WrongNumber,
+                DataInFault::DataSn { expected: self.next_sn, found: header.data_sn },
+            );
         }
         self.append(header.buffer_offset, data, memory)
     }

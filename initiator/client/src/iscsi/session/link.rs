@@ -63,6 +63,12 @@ impl Link {
         true
     }
 
+    /// Continues the numbering at `stat_sn`.
+    pub(super) const fn renumber(&mut self, stat_sn: StatSn) {
+        self.exp_stat_sn = stat_sn;
+        self.known = stat_sn;
+    }
+
     /// Records the next StatSN that the target has announced.
     pub(super) fn reveal(&mut self, next: StatSn) {
         if next > self.known {

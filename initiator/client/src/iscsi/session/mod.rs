@@ -22,7 +22,8 @@
 //! * A sent command ends as timed out or aborted only after the target has confirmed that it is gone, so a
 //!   write reported that way cannot land later.
 //!
-//! At error recovery level 0, any sequence error ends the session. At level 1, missing PDUs are requested
+//! At error recovery level 0, nothing can be lost on a live connection, so a wrong sequence number is only
+//! logged; a wrong offset ends the session. At level 1, missing PDUs are requested
 //! again (`recovery`). At level 2, the tasks of a lost connection continue on another. A session may have
 //! several connections, and each response uses the connection of its request (allegiance, RFC 7143 §4.2.2.1).
 //!
@@ -48,6 +49,7 @@ use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lunkeep_common::deviation::Deviations;
 use lunkeep_common::login::SessionParameters;
 use lunkeep_common::login::initiator_side::EstablishedLogin;
 use lunkeep_common::name::{Cid, Tsih};
@@ -196,6 +198,7 @@ pub struct FullFeature {
     /// Commands to send again.
     retries: VecDeque<InitiatorTaskTag>,
     events: VecDeque<Event>,
+    deviations: Deviations,
     phase: Phase,
     /// See [`FullFeature::leave_last_word`].
     last_word: bool,
@@ -229,6 +232,7 @@ impl FullFeature {
             pacer: None,
             retries: VecDeque::new(),
             events: VecDeque::new(),
+            deviations: Deviations::default(),
             phase: Phase::Open,
             last_word: false,
             logout_wanted: false,

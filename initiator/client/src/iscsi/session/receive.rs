@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
+use lunkeep_common::deviation::Deviation;
 use lunkeep_common::login::TaskReporting;
 use lunkeep_common::name::Cid;
 use lunkeep_common::pdu::async_message::{AsyncEvent, AsyncMessage};
@@ -18,7 +19,7 @@ use lunkeep_common::pdu::{
 };
 use lunkeep_common::scsi::Lun;
 use lunkeep_common::serial::{CmdSn, StatSn};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::data_in::Segment;
 use super::exchange::{Exchange, Kind, nop};
@@ -43,7 +44,7 @@ impl FullFeature {
             TargetHeader::NopIn(header) => self.nop_in(cid, &header)?,
             TargetHeader::TaskManagementResponse(header) => {
                 self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
-                if self.consume(cid, header.stat_sn)? {
+                if self.consume(cid, header.stat_sn) {
                     self.management_answered(header.itt, header.response, now)?;
                 }
             }
@@ -55,9 +56,16 @@ impl FullFeature {
                 return Err(SessionError::UnexpectedPdu { name: header.name() });
             }
         }
+        self.after_pdu(now);
+        Ok(())
+    }
+
+    fn after_pdu(&mut self, now: Instant) {
+        for note in self.deviations.take() {
+            warn!(deviation = %note, "accepted a deviation from RFC 7143");
+        }
         self.log_out_if_idle(now);
         self.leave_connections_if_idle(now);
-        Ok(())
     }
 
     /// If `bhs` is the header of a command's next Data-In PDU, returns the destination buffer for its data.
@@ -80,8 +88,7 @@ impl FullFeature {
     ) -> Result<(), SessionError> {
         if self.note_activity(cid, now) {
             self.data_in(cid, header, Segment::InPlace(data))?;
-            self.log_out_if_idle(now);
-            self.leave_connections_if_idle(now);
+            self.after_pdu(now);
         }
         Ok(())
     }
@@ -99,7 +106,7 @@ impl FullFeature {
 
     fn logged_out(&mut self, cid: Cid, header: &LogoutResponse, now: Instant) -> Result<(), SessionError> {
         self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
-        if !self.consume(cid, header.stat_sn)? {
+        if !self.consume(cid, header.stat_sn) {
             return Ok(());
         }
         match self.exchanges.remove(&header.itt).map(|exchange| exchange.kind) {
@@ -139,20 +146,21 @@ impl FullFeature {
         }
     }
 
-    /// Records a StatSN, and returns whether it is new. At recovery level 0, a gap or a duplicate is an
-    /// error.
-    fn consume(&mut self, cid: Cid, found: StatSn) -> Result<bool, SessionError> {
+    /// Records a StatSN, and returns whether it is new. At recovery level 0, every status is.
+    fn consume(&mut self, cid: Cid, found: StatSn) -> bool {
         let recovers = self.recovers();
-        let Some(link) = self.link_mut(cid) else { return Ok(false) };
+        let Some(link) = self.link_mut(cid) else { return false };
         let expected = link.exp_stat_sn;
         if found != expected && !recovers {
-            return Err(SessionError::StatSn { expected, found });
+            link.renumber(found.next());
+            self.deviations.note(Deviation::WrongNumber, SessionError::StatSn { expected, found });
+            return true;
         }
         let new = link.take_status(found);
         if found != expected {
             self.request_missing_status(cid);
         }
-        Ok(new)
+        new
     }
 
     fn data_in(&mut self, cid: Cid, header: &DataIn, data: Segment) -> Result<(), SessionError> {
@@ -163,7 +171,7 @@ impl FullFeature {
             let taken = if recovers {
                 buffer.push_or_keep(header, data, memory)
             } else {
-                buffer.push(header, data, memory)
+                buffer.push(header, data, memory, &mut self.deviations)
             };
             taken.map_err(|fault| SessionError::DataIn { itt, fault })?;
             if header.acknowledge && recovers && header.status.is_none() {
@@ -192,7 +200,7 @@ impl FullFeature {
         if self.recovers() && self.waits_for_data(cid, header, segment) {
             return Ok(());
         }
-        if !self.consume(cid, header.stat_sn)? {
+        if !self.consume(cid, header.stat_sn) {
             return Ok(());
         }
         let Some(task) = self.take_task(itt) else {
@@ -226,7 +234,7 @@ impl FullFeature {
         };
         let idle = !task.has_data_to_send();
         let taken = task
-            .solicit(header, max_burst, outstanding, recovers)
+            .solicit(header, max_burst, outstanding, recovers, &mut self.deviations)
             .map_err(|fault| SessionError::R2t { itt, fault })?;
         let Some(link) = self.link_mut(cid) else { return Ok(()) };
         if recovers && taken {
@@ -241,8 +249,11 @@ impl FullFeature {
 
     fn nop_in(&mut self, cid: Cid, header: &NopIn) -> Result<(), SessionError> {
         self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
-        if header.itt != InitiatorTaskTag::RESERVED {
-            if !self.consume(cid, header.stat_sn)? {
+        let has_tag = header.itt != InitiatorTaskTag::RESERVED;
+        if has_tag && !self.recovers() && !self.exchanges.contains_key(&header.itt) {
+            self.deviations.note(Deviation::WrongNumber, "a NOP-In has a task tag, but matches no NOP-Out");
+        } else if has_tag {
+            if !self.consume(cid, header.stat_sn) {
                 return Ok(());
             }
             return match self.exchanges.remove(&header.itt) {
@@ -272,7 +283,7 @@ impl FullFeature {
         now: Instant,
     ) -> Result<(), SessionError> {
         self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
-        if !self.consume(cid, header.stat_sn)? {
+        if !self.consume(cid, header.stat_sn) {
             return Ok(());
         }
         let itt = header.itt;
@@ -289,7 +300,7 @@ impl FullFeature {
                     return broken("the text response is too long");
                 }
                 // Buffer all but the last piece unparsed, because a key-value pair may be split anywhere.
-                let result = match receiver.push(data, more) {
+                let result = match receiver.push(data, more, &mut self.deviations) {
                     Ok(None) => {
                         let deadline = now + self.timing.answer;
                         let kind = Kind::Text { ticket, receiver, rounds: rounds + 1 };
@@ -319,7 +330,7 @@ impl FullFeature {
         now: Instant,
     ) -> Result<(), SessionError> {
         self.update_window(message.exp_cmd_sn, message.max_cmd_sn);
-        if !self.consume(cid, message.stat_sn)? {
+        if !self.consume(cid, message.stat_sn) {
             return Ok(());
         }
         match message.event {
@@ -380,7 +391,7 @@ impl FullFeature {
     /// sequence.
     fn reject(&mut self, cid: Cid, header: &Reject, data: &[u8]) -> Result<(), SessionError> {
         self.update_window(header.exp_cmd_sn, header.max_cmd_sn);
-        if !self.consume(cid, header.stat_sn)? {
+        if !self.consume(cid, header.stat_sn) {
             return Ok(());
         }
         let reason = header.reason;

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
+use lunkeep_common::deviation::{Deviation, Deviations};
 use lunkeep_common::name::Cid;
 use lunkeep_common::pdu::TargetTransferTag;
 use lunkeep_common::pdu::r2t::R2t;
@@ -110,6 +111,7 @@ impl Task {
         max_burst: u32,
         max_outstanding: u16,
         recovers: bool,
+        deviations: &mut Deviations,
     ) -> Result<bool, R2tFault> {
         if recovers {
             if r2t.r2t_sn < self.next_r2t_sn {
@@ -121,7 +123,10 @@ impl Task {
             self.bursts.clear();
         }
         if r2t.r2t_sn != self.next_r2t_sn && !recovers {
-            return Err(R2tFault::R2tSn { expected: self.next_r2t_sn, found: r2t.r2t_sn });
+            deviations.note(
+                Deviation::WrongNumber,
+                R2tFault::R2tSn { expected: self.next_r2t_sn, found: r2t.r2t_sn },
+            );
         }
         let (offset, len) = (r2t.buffer_offset, r2t.desired_data_transfer_length);
         let available = self.out_len();
@@ -133,7 +138,10 @@ impl Task {
             }
         };
         if len > max_burst {
-            return Err(R2tFault::TooLong { len, limit: max_burst });
+            deviations.note(
+                Deviation::BurstLength,
+                format_args!("R2T: {}", R2tFault::TooLong { len, limit: max_burst }),
+            );
         }
         let outstanding = self.bursts.iter().filter(|burst| burst.ttt != TargetTransferTag::RESERVED).count();
         if outstanding >= usize::from(max_outstanding) {

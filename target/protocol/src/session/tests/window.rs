@@ -22,7 +22,7 @@ fn nop_in_advertises_new_max_cmd_sn_after_abort() {
 
 #[test]
 fn command_with_invalid_header_does_not_block_later_commands() {
-    let mut peer = Peer::normal();
+    let mut peer = Peer::strict();
     let reserved_attribute = |peer: &mut Peer| {
         let mut bhs = peer.command(1, 0).to_bhs();
         bhs[1] |= 0x07;
@@ -56,7 +56,7 @@ fn command_with_invalid_header_does_not_block_later_commands() {
 
 #[test]
 fn retry_of_rejected_command_runs_once() {
-    let mut peer = Peer::normal();
+    let mut peer = Peer::strict();
     let right = peer.command(1, 0);
     let mut wrong = right.to_bhs();
     wrong[1] |= 0x07;
@@ -76,7 +76,7 @@ fn retry_of_rejected_command_runs_once() {
 
 #[test]
 fn retries_of_rejected_commands_take_window_slots() {
-    let mut peer = Peer::normal();
+    let mut peer = Peer::strict();
     let mut tasks = Vec::new();
     for itt in 0..100 {
         let right = peer.command(itt, 0);
@@ -99,7 +99,7 @@ fn retries_of_rejected_commands_take_window_slots() {
 
 #[test]
 fn retry_of_rejected_command_keeps_cmd_sn_order() {
-    let mut peer = Peer::normal();
+    let mut peer = Peer::strict();
     let (first, second) = (peer.command(1, 0), peer.command(2, 0));
     let mut wrong = second.to_bhs();
     wrong[1] |= 0x07;

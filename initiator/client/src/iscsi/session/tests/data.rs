@@ -107,9 +107,7 @@ fn invalid_data_in_ends_session() {
         }
     };
     assert_eq!(fault(1, 100, 900), None, "the last byte fits");
-    let (expected, found) = (DataSn(1), DataSn(2));
-    assert_eq!(fault(2, 100, 100), Some(DataInFault::DataSn { expected, found }));
-    assert_eq!(fault(0, 0, 100), Some(DataInFault::DataSn { expected, found: DataSn(0) }));
+    assert_eq!(fault(2, 100, 100), None, "the offset decides, not the DataSN");
     assert_eq!(fault(1, 200, 100), Some(DataInFault::Offset { expected: 100, found: 200 }));
     assert_eq!(fault(1, 0, 100), Some(DataInFault::Offset { expected: 100, found: 0 }));
     assert_eq!(fault(1, 100, 901), Some(DataInFault::TooLong { end: 1001, limit: 1000 }));
@@ -228,9 +226,7 @@ fn invalid_r2t_ends_session() {
     let out_of_range = |end| R2tFault::OutOfRange { offset: 1952 + 1, end, available: 4000 };
     assert_eq!(fault(&[(0, 1953, 2048)]), Some(out_of_range(4001)));
     assert_eq!(fault(&[(0, 1953, u32::MAX)]), Some(out_of_range(1953 + u64::from(u32::MAX))));
-    assert_eq!(fault(&[(0, 0, 2049)]), Some(R2tFault::TooLong { len: 2049, limit: 2048 }));
-    let (expected, found) = (R2tSn(0), R2tSn(1));
-    assert_eq!(fault(&[(1, 0, 512)]), Some(R2tFault::R2tSn { expected, found }));
+    assert_eq!(fault(&[(1, 0, 2049)]), None, "a wrong R2TSN and a long burst are harmless");
     assert_eq!(fault(&[(0, 0, 512), (1, 512, 512)]), None);
     assert_eq!(fault(&[(0, 0, 512), (1, 512, 512), (2, 1024, 512)]), Some(R2tFault::TooMany { limit: 2 }));
 }

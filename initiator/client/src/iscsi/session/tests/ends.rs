@@ -104,10 +104,8 @@ fn ping_response_resets_idle_timer() {
     peer.now = peer.start + Duration::from_secs(8);
     peer.send(nop_in(ping.itt, TargetTransferTag::RESERVED), Bytes::new()).unwrap();
     assert_eq!(peer.session.poll_time(), Some(peer.start + Duration::from_secs(13)));
-    assert!(
-        peer.send(nop_in(ping.itt, TargetTransferTag::RESERVED), Bytes::new()).is_err(),
-        "answered twice"
-    );
+    peer.send(nop_in(ping.itt, TargetTransferTag(7)), Bytes::new()).unwrap();
+    assert_eq!(peer.nop_out().ttt, TargetTransferTag(7), "a ping with a task tag is still answered");
 }
 
 fn logout_request(peer: &mut Peer) -> LogoutRequest {
@@ -243,15 +241,16 @@ fn scsi_and_vendor_async_events_are_reported_without_a_reply() {
 }
 
 #[test]
-fn out_of_order_stat_sn_ends_session() {
+fn wrong_stat_sn_is_followed_at_level_0() {
     for (shift, found) in [(1, StatSn(501)), (u32::MAX, StatSn(499))] {
         let mut peer = Peer::new();
         peer.submit(Transfer::None);
         let itt = peer.command().header.itt;
         peer.stat_sn = peer.stat_sn.plus(shift);
-        let end = peer.send(response(itt, Status::Good), Bytes::new());
-        assert_eq!(end, Err(SessionError::StatSn { expected: StatSn(500), found }));
-        assert_eq!(peer.event(), None);
+        peer.send(response(itt, Status::Good), Bytes::new()).unwrap();
+        assert!(matches!(peer.event(), Some(Event::Command { result: Ok(_), .. })));
+        peer.submit(Transfer::None);
+        assert_eq!(peer.command().header.exp_stat_sn, found.next());
     }
 }
 

@@ -207,7 +207,7 @@ fn too_many_text_continuations_end_the_session() {
 fn malformed_text_response_fails_the_request_but_not_the_session() {
     let mut peer = Peer::new();
     let (ticket, itt) = send_targets(&mut peer);
-    peer.send(text_response(itt, TargetTransferTag::RESERVED, false), &b"no pair"[..]).unwrap();
+    peer.send(text_response(itt, TargetTransferTag::RESERVED, false), &b"TargetName=\xff\0"[..]).unwrap();
     assert!(
         matches!(peer.event(), Some(Event::Text { ticket: t, result: Err(TextFailure::Text(_)) }) if t == ticket)
     );
