@@ -39,7 +39,7 @@ fn of_lun(lun: &ServedLun) -> impl Iterator<Item = (bool, String)> {
         let hosts = lun.lost_writes.join(", ");
         (true, format!("writes of {hosts} may be lost; unmount the disk and log in again there"))
     });
-    let is_gone = lun.timeline.last().is_some_and(|now| now.gone);
-    let holder = lun.summary.clone().filter(|_| is_gone).map(|text| (false, text));
+    let is_impaired = lun.timeline.last().is_some_and(|now| now.gone || now.relay.is_some());
+    let holder = lun.summary.clone().filter(|_| is_impaired).map(|text| (false, text));
     [health, reservations, writes, holder].into_iter().flatten()
 }

@@ -186,6 +186,7 @@ fn every_route_matches_openapi() {
         ),
         ("POST", "/v1/snapshots".into(), serde_json::json!({"target": name})),
         ("GET", "/v1/snapshots".into(), Value::Null),
+        ("GET", format!("/v1/users?target={name}&snapshot=1"), Value::Null),
         (
             "POST",
             "/v1/luns".into(),

@@ -534,7 +534,8 @@ fn reload_is_refused_if_it_conflicts_with_lun_or_target_added_by_ctl() {
     }
     rewrite(&served, TWO, &shared);
     served.ctl("reload");
-    let status = served.ctl("status")["targets"].clone();
+    let mut status = served.ctl("status")["targets"].clone();
+    assert_eq!(status[0]["luns"][1]["refusals"]["delete"].take(), format!("it is also LUN {late}/0"));
     assert_eq!(status[0]["luns"], before[0]["luns"], "the reload changed LUNs that match the file");
     assert_eq!(status[1]["luns"][0]["path"].as_str(), Some(&*served.folder.name("b.raw")));
 

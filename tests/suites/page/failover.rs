@@ -121,6 +121,7 @@ pub(crate) fn relay_is_no_takeover() {
     assert_eq!(lane(&mut browser, 1).last().unwrap(), "alpha through bravo");
     assert!(ctl_text(&served, "status").contains(RELAYED));
     assert_eq!(browser.value(NOBODY_FENCED), true);
+    assert_eq!(browser.text("#alarm.warn"), "1 problem");
     check_layout(&mut browser, "relay", DESKTOP);
 
     served.ctl(&format!("fault heal {}", initiator(0)));

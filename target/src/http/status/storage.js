@@ -77,7 +77,7 @@ function lunRow({ lun, name, problems }, details) {
     lun.counted.errors > 0 && count(lun.counted.errors, "I/O error"),
   ];
   const now = lun.timeline.at(-1);
-  const kind = now?.gone ? "warn" : now?.node ? "" : "soft";
+  const kind = now?.gone || now?.relay ? "warn" : now?.node ? "" : "soft";
   const holder = make("span", `name ${kind}`, lun.summary ?? (lun.reserved ? "reserved" : "not reserved"));
   const usage = make("div", "line",
     swatch(lun.used_by, now?.gone),
