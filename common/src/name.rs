@@ -204,6 +204,12 @@ impl fmt::Debug for IscsiName {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Isid(pub [u8; 6]);
 
+impl Isid {
+    /// Stands for all logins of a name at a target that makes them one port. Its type is reserved, so no
+    /// initiator has it.
+    pub const SHARED: Self = Self([0xc0, 0, 0, 0, 0, 0]);
+}
+
 impl fmt::Display for Isid {
     /// Twelve hexadecimal digits after `0x`, as in the port's name (RFC 7143 §4.4.3).
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

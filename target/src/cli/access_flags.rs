@@ -30,6 +30,9 @@ pub(super) struct AccessFlags {
     /// any are listed]
     #[arg(long, value_name = "ACCESS")]
     others: Option<Others>,
+    /// Make all logins of an initiator name one port, so that QEMU keeps its registration when it reconnects
+    #[arg(long)]
+    pub(super) one_port_per_name: bool,
     /// Login keys to offer, such as preset=tgt,header_digest=require; see docs/reference/configuration.md
     #[arg(long, value_name = "KEY=VALUE,...")]
     pub(super) login: Option<LoginKeys>,

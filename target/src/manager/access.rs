@@ -116,6 +116,7 @@ impl Manager {
             allow_from: rules.sources.to_strings(),
             initiators: rules.entries.iter().map(|(selector, entry)| shown(selector, entry)).collect(),
             others: if request.discovery { Others::Allow } else { rules.others_in_force() }.name().into(),
+            one_port_per_name: rules.one_port_per_name,
             chap,
             mutual_chap,
         })
@@ -150,6 +151,7 @@ impl Manager {
                     && request.mutual_chap.is_none()
                     && request.others.is_none()
                     && request.allow_from.is_none()
+                    && request.one_port_per_name.is_none()
                     && self.writes_file(saving)
                     && change_in(&self.configuration.current()).is_some() =>
             {
@@ -247,12 +249,20 @@ impl Manager {
         let (mut new, mut notes) = (old.clone(), Vec::new());
         let allow_short = self.configuration.active().allow_short_secrets;
         let names_entries = !request.set_initiators.is_empty() || !request.remove_initiators.is_empty();
-        if target.is_none() && (names_entries || request.others.is_some()) {
+        if target.is_none()
+            && (names_entries || request.others.is_some() || request.one_port_per_name.is_some())
+        {
             return Err(ApiError::malformed(
                 "discovery has no list of initiators: each finds the targets that it may log in to",
             ));
         }
         new.others = request.others.as_deref().map_or(Ok(old.others), parsed)?;
+        new.one_port_per_name = request.one_port_per_name.unwrap_or(old.one_port_per_name);
+        if new.one_port_per_name != old.one_port_per_name {
+            notes.push(
+                "each initiator now has a new port, so those with a registration must register again".into(),
+            );
+        }
         if let Some(networks) = &request.allow_from {
             new.sources = Sources(networks.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?);
         }

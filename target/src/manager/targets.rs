@@ -55,7 +55,8 @@ impl Manager {
         let authentication = authentication(&request, self.configuration.active().allow_short_secrets)?;
         let networks = request.allow_from.iter().map(|text| parsed(text)).collect::<Result<_, _>>()?;
         let others = request.others.as_deref().map(parsed).transpose()?;
-        let access = rules(authentication, names, networks, others);
+        let mut access = rules(authentication, names, networks, others);
+        access.one_port_per_name = request.one_port_per_name;
         if let Some(portal) = self.configuration.active().network_portal().filter(|_| !access.has_rule()) {
             return Err(ApiError::conflict(needs_rule(Some(&name), portal, RULE_FLAGS)));
         }

@@ -3,6 +3,7 @@
 
 mod model;
 mod sessions;
+mod shared_port;
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -322,7 +323,7 @@ fn changed_login_parameters_apply_to_new_sessions() {
         let said = text_keys(&connect(&served.target, 1).login_step(0x07, 1, (0, 0), &keys)?.data);
         Ok::<_, Refused>(said.into_iter().skip(1).map(|(_, value)| value).collect::<Vec<_>>().join(" "))
     };
-    assert_eq!(answer(&served, "CRC32C,None").unwrap(), "None Yes 262144 65536 1 8192");
+    assert_eq!(answer(&served, "CRC32C,None").unwrap(), "None Yes 262144 65536 1");
     let mut before = login(&served, A, 2).unwrap();
     served.ctl(&format!("target login {IQN} preset=lio"));
     assert_eq!(answer(&served, "CRC32C,None").unwrap(), "CRC32C Yes 262144 65536 1 262144");

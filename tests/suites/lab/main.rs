@@ -22,4 +22,5 @@ mod restarts;
 mod root_disks;
 mod targets;
 mod tools;
+mod virtual_machines;
 mod volumes;

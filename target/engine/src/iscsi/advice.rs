@@ -1,13 +1,39 @@
-//! The commands that would admit a refused initiator, for the log.
+//! The commands that would help a refused initiator, for the log.
 
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::shell;
 
+use super::session::SessionHandle;
 use super::shared::Shared;
+use crate::lun::unit::Unit;
 use crate::topology::access::Rules;
 use crate::topology::sources::Sources;
+
+/// Reports once that a session's reservation conflict is with the registration of its own earlier login.
+#[cold]
+pub(super) fn explain_conflict(session: &SessionHandle, unit: &Unit) {
+    if let Some(target) = &session.target
+        && !session.is_conflict_explained.load(Ordering::Relaxed)
+        && unit.lock().has_lost_its_port(session.nexus)
+        && let Some(left_out) = unit.failures.admit(Instant::now())
+    {
+        session.is_conflict_explained.store(true, Ordering::Relaxed);
+        let cause =
+            "reservation conflict: this initiator registered under another ISID, and must register again";
+        let advice = match session.initiator == session.login {
+            true => format!(
+                ". If its ISID changes at each login, as QEMU's does, first set one_port_per_name: ctl access --target {} one-port-per-name on",
+                shell(target.name.as_str())
+            ),
+            false => String::new(),
+        };
+        tracing::warn!(lun = %unit.health.label(), initiator = %session.login, left_out, "{cause}{advice}");
+    }
+}
 
 /// A suffix for the log message of a refused login to `target`, or to discovery. It is empty if the server has
 /// no control command.

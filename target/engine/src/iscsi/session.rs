@@ -47,6 +47,9 @@ impl Wake for MemoryGranted {
 pub(crate) struct SessionHandle {
     pub(crate) nexus: NexusId,
     pub(crate) tsih: Tsih,
+    /// The name and ISID that it logged in with.
+    pub(crate) login: InitiatorPort,
+    /// The port that its registrations belong to.
     pub(crate) initiator: InitiatorPort,
     /// `None` in a discovery session.
     pub(crate) target: Option<TargetPort>,
@@ -82,6 +85,8 @@ pub(crate) struct SessionHandle {
     pub(crate) is_evicted: AtomicBool,
     /// Whether the initiator has logged out without a request from the target.
     pub(crate) has_left: AtomicBool,
+    /// Whether the log has explained its reservation conflicts.
+    pub(super) is_conflict_explained: AtomicBool,
     pub(super) follower: Follower,
     /// A discovery session's slot in the bounded set of such sessions, released on drop.
     _place: Option<LoginSlot>,
@@ -128,6 +133,7 @@ pub(crate) struct Link {
 pub(crate) struct NewSession {
     pub(crate) nexus: NexusId,
     pub(crate) tsih: Tsih,
+    pub(crate) login: InitiatorPort,
     pub(crate) initiator: InitiatorPort,
     pub(crate) target: Option<TargetPort>,
     pub(crate) luns: LunView,
@@ -157,6 +163,7 @@ impl SessionHandle {
         Self {
             nexus: new.nexus,
             tsih: new.tsih,
+            login: new.login,
             initiator: new.initiator,
             target: new.target,
             view: View::new(new.luns),
@@ -181,6 +188,7 @@ impl SessionHandle {
             joining: AtomicUsize::new(0),
             is_evicted: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
+            is_conflict_explained: AtomicBool::new(false),
             follower: Follower::default(),
             _place: new.place,
         }

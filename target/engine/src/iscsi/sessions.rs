@@ -158,7 +158,7 @@ impl Sessions {
         }
         tables.absent.keep(node, disks);
         if may_return {
-            tables.absent.keep(name_of(&session.initiator, target), seen.known_disks());
+            tables.absent.keep(name_of(&session.login, target), seen.known_disks());
         }
     }
 

@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use lunkeep_common::login::target_side::Authentication;
-use lunkeep_common::name::IscsiName;
+use lunkeep_common::name::{InitiatorPort, IscsiName, Isid};
 
 use super::config::LunMap;
 use super::sources::{Network, Sources};
@@ -27,6 +27,8 @@ pub struct Rules<A> {
     pub authentication: A,
     pub entries: BTreeMap<Selector, Entry<A>>,
     pub others: Others,
+    /// Whether all logins of an initiator name are one port, whatever their ISIDs.
+    pub one_port_per_name: bool,
 }
 
 /// Selects the logins that an access list entry applies to. Both the name and the address must match.
@@ -178,7 +180,13 @@ impl FromStr for Others {
 impl<A> Rules<A> {
     /// Admits everyone who passes `authentication`.
     pub fn open(authentication: A) -> Self {
-        Self { sources: Sources::default(), authentication, entries: BTreeMap::new(), others: Others::Allow }
+        Self {
+            sources: Sources::default(),
+            authentication,
+            entries: BTreeMap::new(),
+            others: Others::Allow,
+            one_port_per_name: false,
+        }
     }
 
     /// Builds rules that admit only the initiators in `list`. Each sees the LUNs in its map, or all LUNs if
@@ -213,7 +221,14 @@ impl<A> Rules<A> {
             authentication: convert(&self.authentication),
             entries: entries.collect(),
             others: self.others,
+            one_port_per_name: self.one_port_per_name,
         }
+    }
+
+    /// The initiator port of a login.
+    pub(crate) fn port_of(&self, login: &InitiatorPort) -> InitiatorPort {
+        let isid = if self.one_port_per_name { Isid::SHARED } else { login.isid };
+        InitiatorPort { name: login.name.clone(), isid }
     }
 }
 

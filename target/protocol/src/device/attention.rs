@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use lunkeep_common::name::{InitiatorPort, TargetPort};
+use lunkeep_common::name::{InitiatorPort, Isid, TargetPort};
 use lunkeep_common::scsi::Asc;
 
 use crate::limits::NEXUSES_REMEMBERED_MAX;
@@ -30,6 +30,8 @@ fn rank(asc: Asc) -> u8 {
 #[derive(Debug)]
 struct Pending {
     nexus: NexusKey,
+    /// The ISID under which the nexus registers. Logins that share a port each get every condition.
+    port: Isid,
     queue: Vec<Asc>,
     /// The unit attention reported for the last command. It counts as delivered only when the next command
     /// arrives.
@@ -45,7 +47,9 @@ struct Pending {
 impl Pending {
     /// A new nexus starts with the power-on condition.
     fn new(nexus: NexusKey) -> Self {
-        Self { nexus, queue: vec![Asc::POWER_ON_RESET], reported: None, reports: 0, sessions: 0, seen: 0 }
+        let port = nexus.0.isid;
+        let queue = vec![Asc::POWER_ON_RESET];
+        Self { nexus, port, queue, reported: None, reports: 0, sessions: 0, seen: 0 }
     }
 
     fn establish(&mut self, asc: Asc) {
@@ -98,9 +102,14 @@ impl UnitAttentions {
             at
         });
         let pending = &mut self.slots[at];
+        pending.port = pending.nexus.0.isid;
         pending.sessions += 1;
         pending.seen = self.clock;
         Slot(at)
+    }
+
+    pub(super) fn share_port(&mut self, slot: Slot) {
+        self.slots[slot.0].port = Isid::SHARED;
     }
 
     /// Records I_T nexus loss (SAM-5 §6.3.4). A condition whose delivery is unconfirmed is queued again.
@@ -136,14 +145,22 @@ impl UnitAttentions {
     /// Queues a condition for one nexus, whether or not it is logged in. An unknown nexus is skipped, because
     /// it gets the power-on condition at login.
     pub(super) fn establish_for(&mut self, nexus: &NexusKey, asc: Asc) {
-        if let Some(pending) = self.index.get(nexus).and_then(|&at| self.slots.get_mut(at)) {
+        let (initiator, target) = nexus;
+        if initiator.isid == Isid::SHARED {
+            let is_login = |it: &&mut Pending| {
+                it.port == Isid::SHARED && it.nexus.0.name == initiator.name && it.nexus.1 == *target
+            };
+            self.slots.iter_mut().filter(is_login).for_each(|pending| pending.establish(asc));
+        } else if let Some(pending) = self.index.get(nexus).and_then(|&at| self.slots.get_mut(at)) {
             pending.establish(asc);
         }
     }
 
     /// The initiator ports of all remembered nexuses.
-    pub(super) fn initiators(&self) -> impl Iterator<Item = &InitiatorPort> {
-        self.slots.iter().map(|pending| &pending.nexus.0)
+    pub(super) fn initiators(&self) -> impl Iterator<Item = InitiatorPort> {
+        self.slots
+            .iter()
+            .map(|pending| InitiatorPort { name: pending.nexus.0.name.clone(), isid: pending.port })
     }
 
     /// Takes the next condition to report. If `seen` is false, the initiator has not seen the last reported
@@ -174,7 +191,7 @@ impl UnitAttentions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use lunkeep_common::name::{Isid, PortalGroupTag};
+    use lunkeep_common::name::PortalGroupTag;
 
     fn nexus(number: u32) -> NexusKey {
         let name = format!("iqn.2026-11.org:{number}").parse().unwrap();

@@ -59,6 +59,12 @@ enum Command {
         #[arg(long, conflicts_with = "networks")]
         any: bool,
     },
+    /// Make all logins of an initiator name one port, so that QEMU keeps its registration when it reconnects
+    OnePortPerName {
+        /// on or off
+        #[arg(value_name = "STATE", action = clap::ArgAction::Set, value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+        is_on: bool,
+    },
     /// Add a CHAP user, or change its secret
     SetChap {
         /// CHAP name
@@ -179,6 +185,7 @@ pub(super) fn run(context: &CtlContext, args: &AccessArgs) -> Result<(), Failure
             request.remove_initiators.push(InitiatorSelector { name: name.clone(), from: texts(from) });
         }
         Command::Others { access } => request.others = Some(access.name().into()),
+        Command::OnePortPerName { is_on } => request.one_port_per_name = Some(*is_on),
         Command::From { networks, .. } => request.allow_from = Some(texts(networks)),
         Command::SetChap { user, secret_file, mutual: false } => {
             request.set_chap.push(account(user, secret_file)?)
@@ -233,5 +240,6 @@ fn rules(rules: &AccessRules) -> String {
         vec![format!("{}: logins from {from}; {chap}", rules.target.as_deref().unwrap_or("Discovery"))];
     lines.extend(rules.initiators.iter().map(entry));
     lines.extend(rules.target.as_ref().map(|_| format!("  Others: {}", rules.others)));
+    lines.extend(rules.one_port_per_name.then(|| "  All logins of a name are one port".into()));
     lines.join("\n")
 }

@@ -103,6 +103,7 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
                 initiators: args.access.allow_initiator.iter().map(ToString::to_string).collect(),
                 allow_from: args.access.allow_from.iter().map(ToString::to_string).collect(),
                 others: args.access.others().map(|others| others.name().into()),
+                one_port_per_name: args.access.one_port_per_name,
                 login: args.access.login.clone(),
                 portal_groups: args.portal_group.clone(),
                 redirect: None,

@@ -21,6 +21,7 @@ use crate::cli::ceph_flags::CephFlags;
 use crate::image::{DiskFormat, advice};
 use crate::iscsi::single_path::NamePattern;
 use crate::server::config::{Announce, PortalConfig, Settings};
+use crate::settings::access::AccessRules;
 use crate::settings::ceph::group_name;
 use crate::settings::error::SettingError;
 use crate::settings::io::{self, Engine};
@@ -37,7 +38,7 @@ use crate::store::StateLocation;
 use crate::topology::sources::Sources;
 
 /// The flags that a configuration file excludes, by their clap IDs.
-const INSTEAD_OF_FILE: [&str; 11] = [
+const INSTEAD_OF_FILE: [&str; 12] = [
     "announce",
     "iqn",
     "no_force_aptpl",
@@ -48,6 +49,7 @@ const INSTEAD_OF_FILE: [&str; 11] = [
     "allow_from",
     "allow_anyone",
     "others",
+    "one_port_per_name",
     "login",
 ];
 
@@ -288,8 +290,8 @@ impl ServeArgs {
     fn target(&self) -> Result<Option<TargetSpec>, SettingError> {
         let flags = &self.access;
         if self.disk.is_empty() && self.iqn.is_none() {
-            let rule = "--chap-user, --allow-initiator, --allow-from, --allow-anyone, --others and --login need a target: add --disk or --iqn";
-            let is_needed = flags.has_rule() || flags.login.is_some();
+            let rule = "--chap-user, --allow-initiator, --allow-from, --allow-anyone, --others, --one-port-per-name and --login need a target: add --disk or --iqn";
+            let is_needed = flags.has_rule() || flags.one_port_per_name || flags.login.is_some();
             return if is_needed { Err(SettingError::Combination(rule)) } else { Ok(None) };
         }
         if self.disk.len() > usize::from(Lun::NUMBER_MAX) + 1 {
@@ -300,15 +302,16 @@ impl ServeArgs {
             users.push(Credential::new(name, secret::file(path, self.allow_short_secrets)?)?);
         }
         let authentication = Authentication::chap(users, None)?;
+        let rules = access::rules(
+            authentication,
+            flags.allow_initiator.clone(),
+            flags.allow_from.clone(),
+            flags.others(),
+        );
         Ok(Some(TargetSpec {
             name: self.iqn.clone(),
             luns: (0..).zip(self.disk.iter().cloned().map(LunSource::Image)).collect(),
-            access: access::rules(
-                authentication,
-                flags.allow_initiator.clone(),
-                flags.allow_from.clone(),
-                flags.others(),
-            ),
+            access: AccessRules { one_port_per_name: flags.one_port_per_name, ..rules },
             login: flags.login.clone().unwrap_or_default(),
             ..TargetSpec::default()
         }))
@@ -341,7 +344,6 @@ fn is_binary(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::access::AccessRules;
 
     fn args(line: &str) -> Result<ServeArgs, clap::Error> {
         ServeArgs::try_parse_from(["serve"].into_iter().chain(line.split_whitespace()))

@@ -43,7 +43,7 @@ const GROUPS: &[Group] = &[
             "chap_secret_file",
             "allow_anyone",
         ],
-        rare: &["announce", "others", "chap_algorithms", "allow_short_secrets", "login"],
+        rare: &["announce", "others", "one_port_per_name", "chap_algorithms", "allow_short_secrets", "login"],
     },
     Group {
         heading: "Monitoring",

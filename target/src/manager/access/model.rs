@@ -89,6 +89,8 @@ pub(crate) struct AccessRules {
     pub(crate) initiators: Vec<Initiator>,
     /// Access for initiators that match no entry: `allow`, `read-only` or `deny`.
     pub(crate) others: String,
+    /// Whether all logins of an initiator name are one port.
+    pub(crate) one_port_per_name: bool,
     /// CHAP users; empty: no authentication.
     pub(crate) chap: Vec<Account>,
     /// The target's mutual CHAP credential.
@@ -110,6 +112,8 @@ pub(crate) struct ChangeAccess {
     pub(crate) others: Option<String>,
     /// The networks from which all logins must come; empty: any; absent: unchanged.
     pub(crate) allow_from: Option<Vec<String>>,
+    /// Make all logins of an initiator name one port; absent: unchanged. A change ends the sessions.
+    pub(crate) one_port_per_name: Option<bool>,
     /// Entries to remove. One stays, without a LUN, if another rule would admit its initiators.
     pub(crate) remove_initiators: Vec<InitiatorSelector>,
     /// Entries to add. Each replaces the one with the same `name` and `from`.

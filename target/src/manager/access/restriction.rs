@@ -31,6 +31,7 @@ pub(super) fn is_within(new: &AccessRules, old: &AccessRules) -> bool {
     // The first rule may open a target to other hosts.
     (old.has_rule() || rank(new) == 0 && new.entries.is_empty())
         && rank(new) <= rank(old)
+        && new.one_port_per_name == old.one_port_per_name
         && new.sources.is_within(&old.sources)
         && (rank(new) == 0 || admits_fewer(&new.authentication, &old.authentication))
         && new.entries.iter().all(entry_is_within)

@@ -115,6 +115,7 @@ impl<A: Clone + PartialEq> Rules<A> {
             authentication: pick(&self.authentication, &old.authentication, &new.authentication),
             entries,
             others,
+            one_port_per_name: pick(&self.one_port_per_name, &old.one_port_per_name, &new.one_port_per_name),
         }
     }
 }

@@ -538,11 +538,8 @@ impl LogicalUnit {
             Request::Follow(followed) => Ok(Decided::follow(followed)),
             Request::Out(out) => {
                 self.claims.check(out).map_err(Completion::check_condition)?;
-                let known: Vec<_> = if names_device(out) {
-                    self.attentions.initiators().cloned().collect()
-                } else {
-                    Vec::new()
-                };
+                let known: Vec<_> =
+                    if names_device(out) { self.attentions.initiators().collect() } else { Vec::new() };
                 let world = PrContext { ports: self.ports(), known: &known };
                 let change = apply(&gate.record, world, nexus, out).map_err(Refusal::completion)?;
                 let decided = self.reservations.decided(out, change).ok_or_else(Completion::good)?;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use lunkeep_common::claim_format::ClaimSupport;
-use lunkeep_common::name::{InitiatorPort, IscsiName};
+use lunkeep_common::name::{InitiatorPort, IscsiName, Isid};
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 use rustc_hash::FxHashMap;
 
@@ -48,14 +48,14 @@ pub(super) enum Path {
 impl Path {
     const STALE: Self = Self::Stale { was_refused: false };
 
-    fn after(self, port: &InitiatorPort, cdb: &[u8]) -> Self {
+    fn after(self, isid: Isid, cdb: &[u8]) -> Self {
         match (self, cdb) {
             (Self::Linux(Scan::Done), _) => self,
-            (Self::Linux(scan), _) => match scan.advance(port.isid, cdb).0 {
+            (Self::Linux(scan), _) => match scan.advance(isid, cdb).0 {
                 Scan::Stale => Self::STALE,
                 scan => Self::Linux(scan),
             },
-            (_, [INQUIRY, 1, ClaimSupport::PAGE, ..]) if !scan::is_linux(port.isid) => Self::Informed,
+            (_, [INQUIRY, 1, ClaimSupport::PAGE, ..]) if !scan::is_linux(isid) => Self::Informed,
             (Self::Other { knows_type, knows_size }, _) => Self::Other {
                 knows_type: knows_type || matches!(cdb, [INQUIRY, 0, ..]),
                 knows_size: knows_size || scan::reads_capacity(cdb),
@@ -82,9 +82,9 @@ impl LostWrites {
     }
 
     /// Takes note of a command that has arrived.
-    pub(super) fn observe(&mut self, id: NexusId, port: &InitiatorPort, cdb: &[u8]) {
+    pub(super) fn observe(&mut self, id: NexusId, isid: Isid, cdb: &[u8]) {
         if let Some(path) = self.paths.get_mut(&id).filter(|_| !crate::device::reports_luns(cdb)) {
-            *path = path.after(port, cdb);
+            *path = path.after(isid, cdb);
         }
     }
 }
@@ -183,7 +183,8 @@ impl LogicalUnit {
     }
 
     fn port_of(&self, id: NexusId) -> Option<InitiatorPort> {
-        Some(self.nexuses.get(&id)?.nexus.initiator.clone())
+        let attached = self.nexuses.get(&id)?;
+        Some(InitiatorPort { name: attached.nexus.initiator.name.clone(), isid: attached.isid })
     }
 
     fn lost_paths_of(&self, name: &IscsiName) -> impl Iterator<Item = Path> {

@@ -196,6 +196,10 @@ impl Editor {
         if old.sources != new.sources {
             set(table, "allow_from", write::list(new.sources.to_strings()));
         }
+        if old.one_port_per_name != new.one_port_per_name {
+            let (key, value) = write::one_port_per_name(new);
+            set(table, key, value);
+        }
         removed.into_iter().for_each(|table| self.keep_comments(Some(table)));
     }
 

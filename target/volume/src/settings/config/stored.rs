@@ -18,7 +18,11 @@ const RULES: [&str; 4] = ["others", "initiator", "allow_from", "chap"];
 
 /// The stored keys of a target's access rules.
 pub(crate) fn access(rules: &AccessRules, secret: &mut NameSecret<'_>) -> Vec<(&'static str, Option<Value>)> {
-    if rules.has_rule() { write::access(rules, secret) } else { vec![("allow_from", write::list(THIS_HOST))] }
+    if rules.has_rule() {
+        write::access(rules, secret)
+    } else {
+        vec![("allow_from", write::list(THIS_HOST)), write::one_port_per_name(rules)]
+    }
 }
 
 fn targets(document: &mut DocumentMut) -> impl Iterator<Item = &mut Table> {

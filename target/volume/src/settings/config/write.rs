@@ -33,7 +33,12 @@ pub fn access(rules: &AccessRules, secret: &mut NameSecret<'_>) -> Vec<(&'static
         ("initiator", entries),
         ("others", others),
         ("allow_from", list(rules.sources.to_strings())),
+        one_port_per_name(rules),
     ]
+}
+
+pub(super) fn one_port_per_name(rules: &AccessRules) -> (&'static str, Option<Value>) {
+    ("one_port_per_name", rules.one_port_per_name.then(|| true.into()))
 }
 
 pub(crate) fn account(place: &str, credential: &Credential, secret: &mut NameSecret<'_>) -> InlineTable {

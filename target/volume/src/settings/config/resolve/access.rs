@@ -28,6 +28,7 @@ impl Resolver<'_> {
             }
         }
         rules.sources = self.sources(table.allow_from.as_ref());
+        rules.one_port_per_name = table.one_port_per_name;
         let others = table.others.as_ref().and_then(|text| self.parsed(text));
         AccessRules { others: others.unwrap_or(rules.others), ..rules }
     }
