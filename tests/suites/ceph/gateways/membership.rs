@@ -139,13 +139,20 @@ fn state_of_release_0_1_1_loads() {
 }
 
 #[test]
+fn state_with_an_evicted_owner_loads() {
+    if let Some(state) = open_fixture("fixtures/compat/0.2.0/gateway-lun", "5f246dd500809699") {
+        assert_eq!(state["fenced"]["127.0.0.1:0/169671189"]["was_owner"], true);
+    }
+}
+
+#[test]
 fn state_without_optional_fields_loads() {
     open_fixture("fixtures/gateway-lun-1", "3ed584de030e8c00");
 }
 
-/// Each fixture has the parked claim of node 5 in its third epoch.
-fn open_fixture(directory: &str, serial: &str) {
-    let Some(pool) = Pool::shared() else { return };
+/// Each fixture has the parked claim of node 5 in its third epoch. Returns the state after a gateway has joined.
+fn open_fixture(directory: &str, serial: &str) -> Option<Value> {
+    let pool = Pool::shared()?;
     pool.rbd(&["create", "--size", "4M", &pool.spec(IMAGE)]);
     let mut group = Group::on(pool, 0);
     let (object, fixture) = (group.object(), foreign::root().join(directory));
@@ -157,4 +164,5 @@ fn open_fixture(directory: &str, serial: &str) {
     let lun = &group.ctl(0, &["status"])["targets"][0]["luns"][0];
     assert_eq!((&lun["serial"], &lun["reserved"]), (&serial.into(), &true.into()));
     assert_eq!((&lun["claim"]["node"], &lun["claim"]["epoch"]), (&5.into(), &3.into()));
+    Some(group.state())
 }
