@@ -1,5 +1,6 @@
 //! The page and `ctl` follow a real two-node cluster.
 
+use lunkeep_tests::report::full_only;
 use rustix::process::Signal;
 
 use super::cluster::{Cluster, initiator};
@@ -82,6 +83,9 @@ pub(crate) fn dead_nodes_are_gone_and_keep_their_names_across_restarts() {
 
 #[test]
 pub(crate) fn standby_is_healthy_after_both_nodes_have_restarted() {
+    if !full_only() {
+        return;
+    }
     let Some((served, mut browser)) = start() else { return };
     open(&mut browser, &served, READ_TOKEN, DESKTOP);
     let mut cluster = Cluster::start(&served, &mut browser);

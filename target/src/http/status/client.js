@@ -5,6 +5,8 @@
 let token = sessionStorage.getItem("token") ?? "";
 // How far the server's clock is ahead of the browser's, in milliseconds.
 let skew = 0;
+// When the status last arrived, by the server's clock.
+let answered = null;
 
 // The latest answers. One whose request has failed is null, and `failures` has the reason.
 const known = { status: null, sessions: null, reservations: null, space: null, snapshots: null, events: [] };

@@ -11,7 +11,6 @@ const FILES_LIMIT = 60000;
 
 // Ends the polls that use the previous token.
 let polls = new AbortController();
-let answered = null;
 let lastEvent = 0;
 const refreshes = new EventTarget();
 
@@ -27,13 +26,13 @@ function untilRefresh(limit) {
 }
 
 function show() {
-  if (!known.status || !at("stale").hidden) return;
+  if (!known.status) return;
   const { version, pid, portals } = known.status;
   at("main").hidden = false;
   at("sign-out").hidden = !token;
   at("about").textContent = `${version} · process ${pid} · ${portals.join("  ")}`;
   const targets = selectTargets();
-  showProblems();
+  if (at("stale").hidden) showProblems();
   showLanes(targets);
   showTargets(targets);
   showEvents(targets);
@@ -81,8 +80,8 @@ async function pollStatus(signal) {
   if (isRestarted || events.some(event => event.kind === "configuration")) refresh();
   sample(status);
   showStale(null);
-  show();
   answered = serverTime();
+  show();
   document.body.dataset.rounds = Number(document.body.dataset.rounds ?? 0) + 1;
 }
 

@@ -11,7 +11,7 @@ function showLanes(targets) {
   at("timeline").hidden = !shown.length;
   fill(at("more-lanes"), [more]);
   if (!shown.length) return fill(at("lanes"), []);
-  const to = Math.max(serverTime(), ...shown.map(({ lun }) => Date.parse(lun.timeline.at(-1).since)));
+  const to = Math.max(answered, ...shown.map(({ lun }) => Date.parse(lun.timeline.at(-1).since)));
   // Nothing is known of the time before the server started.
   const least = Math.min(10000, to - Date.parse(known.status.started));
   const from = Math.min(to - Math.max(least, 1), ...shown.map(({ lun }) => Date.parse(lun.timeline[0].since)));
