@@ -27,14 +27,15 @@ SETUP = """systemctl disable corosync pacemaker sbd corosync-qdevice rtslib-fb-t
 ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
 cp ~/.ssh/id_ed25519.pub ~/.ssh/authorized_keys
 printf '%s\\n' 'StrictHostKeyChecking accept-new' 'ControlMaster auto' 'ControlPath /run/ssh-%h' 'ControlPersist 20' >~/.ssh/config"""
-# An emulated host that shares its processor needs more than the default.
-WATCHDOG = int(os.environ.get("LUNKEEP_PAIR_WATCHDOG", "10"))
+# An emulated host that cannot get its share of the processor needs more than the default.
+WATCHDOG = int(os.environ.get("LUNKEEP_PAIR_WATCHDOG", "5"))
 ROUNDS = int(os.environ.get("LUNKEEP_PAIR_ROUNDS", "5"))
 TIMEOUT = 600
 ADDRESS = "10.86.0.100"
 TARGET = "iqn.2026-11.org.example:lab"
 AGENT = "/usr/lib/ocf/resource.d/lunkeep/target"
-CTL = "lunkeep-target ctl --socket /run/lunkeep-storage/control.sock"
+SOCKET = "/run/lunkeep-storage/control.sock"
+CTL = f"lunkeep-target ctl --socket {SOCKET}"
 CONSTRAINT = "cibadmin --query --scope constraints | grep -q drbd-fence"
 MKFS = "mkfs.ext4 -q -E nodiscard,lazy_itable_init=0 -N 20000 -J size=4"
 LIO_TARGET = f"{TARGET}-lio"
@@ -76,6 +77,8 @@ def fence(target: str, port: int, prefix: str) -> str:
         echo '- - -' >$(echo $session/device/../scsi_host/*)/scan
         for device in $session/device/target*/*:*; do
             until [ -d $device/block ]; do sleep 1; done
+            # Linux fails a command after six times this, however long the session may take to return.
+            echo {TIMEOUT // 6} >$device/timeout
             ln -sf /dev/$(ls $device/block) /dev/{prefix}$(<$session/ifacename)${{device##*:}}
         done
     done
@@ -289,6 +292,21 @@ def test_host_is_replaced(pair: Pair) -> None:
     pair.follow("Replace a host")
     pair.settle()
     pair.survive(Pair.move)
+
+
+def test_snapshots_and_backups_continue_after_a_move(pair: Pair) -> None:
+    other = f"{TARGET}-other"
+    pair.active.run(f"{CTL} target add {other} --allow-from 10.86.0.0/24 --disk /srv/lunkeep/other.vhdx,size=8M", check=True)
+    url = f"iscsi://{ADDRESS}/{other}/0"
+    pair.client.run(f"head -c 4096 /dev/urandom >first; lunkeep-initiator write {url} -i first", check=True)
+    backup = f"lunkeep-target backup create backups --socket {SOCKET}; lunkeep-target backup verify backups"
+    pair.active.run(f"{CTL} snapshot create first --target {other}; {backup}", TIMEOUT, check=True)
+    pair.client.run(f"head -c 4096 /dev/urandom >second; lunkeep-initiator write {url} -i second", check=True)
+    pair.survive(Pair.move)
+    pair.active.run(f"scp -r {pair.passive.name}:backups .; {backup}", TIMEOUT, check=True)
+    pair.active.run(f"{CTL} snapshot revert first --target {other} --force", check=True)
+    pair.client.run(f"lunkeep-initiator read {url} --length 4096 -o now; cmp first now", check=True)
+    pair.verify()
 
 
 def test_write_rate(pair: Pair) -> None:
