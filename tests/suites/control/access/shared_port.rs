@@ -83,6 +83,6 @@ fn lost_writes_are_still_reported_to_each_login() {
     );
     let served = start(folder, &[]);
     assert_eq!(write_status(&mut ready(&served, A, 2)), GOOD);
-    served.ctl("fault power-cycle --seconds 0");
+    served.ctl("fault power-cycle");
     assert_eq!(write(&mut ready(&served, A, 3), 0), Some((4, 0x0c, 0)));
 }
