@@ -8,9 +8,9 @@ use twox_hash::XxHash64;
 use parking_lot::Mutex;
 
 use super::inspect::Locks;
+use super::sector_size;
 use super::server_config::unit_config;
 use super::{Opener, log_close};
-use super::sector_size;
 use crate::backend::SwappableDisk;
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::device::Properties;
