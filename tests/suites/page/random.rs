@@ -79,7 +79,7 @@ impl World {
                     let (name, is_gone) = (NODES[node], is_down || self.cluster.nodes[node].is_none());
                     [
                         format!("held by {name} for group db{}", gone(name, is_gone)),
-                        format!("released by {name}"),
+                        format!("released by {name}, and reserved for the next claim"),
                     ]
                 })
                 .collect(),

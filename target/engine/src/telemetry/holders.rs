@@ -190,7 +190,9 @@ fn period(ports: &Ports, since: SystemTime, own: &Option<Use>) -> Period {
 fn summary(ports: &Ports, holding: &Holding, now: Option<&Period>) -> Option<String> {
     Some(match holding {
         Holding::Nobody => return None,
-        Holding::Parked(nexus) => format!("released by {}", ports.name_of(nexus).node),
+        Holding::Parked(nexus) => {
+            format!("released by {}, and reserved for the next claim", ports.name_of(nexus).node)
+        }
         Holding::Shared if now?.is_gone => format!("held by {ALL_REGISTRANTS}, but they are gone"),
         Holding::Shared => format!("held by {ALL_REGISTRANTS}"),
         Holding::Held(nexus, _) => {
