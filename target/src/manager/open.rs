@@ -12,15 +12,18 @@ use super::model;
 use super::refusal::ApiError;
 use super::requests::lun_settings;
 use super::state::Manager;
+use crate::backend::file::{HostFileError, ParentFolders};
 use crate::gateway::GatewayLun;
 use crate::image::Disk as _;
 use crate::settings::ceph;
 use crate::settings::lun::{Effect, LunSettings};
-use crate::settings::paths::{is_rbd, is_remote};
+use crate::settings::paths::{is_rbd, is_remote, real_name};
 use crate::settings::portal_addresses;
 use crate::settings::spec::LunAddress;
 use crate::store::lun_folder::relocation::release_name;
 use crate::tasks;
+use crate::volume::error::{LunError, PrepareError};
+use crate::volume::images::ImageError;
 use crate::volume::lun::PreparedLun;
 use crate::volume::open::PendingLun;
 use crate::volume::open::rbd::{self, Export, Logins};
@@ -127,7 +130,8 @@ impl Manager {
         let opening = tasks::spawn_blocking(move || {
             leaving.refuse(&spec.path)?;
             let state = state.or_fallback(&spec.path, fallback.as_deref());
-            Ok(PendingLun::open_image(&spec, &state, &parents, &place, &served)?)
+            let opened = PendingLun::open_image(&spec, &state, &parents, &place, &served);
+            opened.map_err(|error| served_child(&error, &served, &parents).unwrap_or_else(|| error.into()))
         });
         opening.await?
     }
@@ -175,4 +179,23 @@ impl Manager {
         };
         opened?
     }
+}
+
+/// Explains an `error` that is due to the lock of a served LUN on its parent.
+fn served_child(
+    error: &LunError,
+    served: &[(String, Arc<PreparedLun>)],
+    parents: &ParentFolders,
+) -> Option<ApiError> {
+    let LunError::Failed(PrepareError::Image(ImageError::File(HostFileError::InUse { path, .. }))) = error
+    else {
+        return None;
+    };
+    let real = real_name(path);
+    let is_child = |lun: &PreparedLun| lun.files(parents).iter().skip(1).any(|file| file.path() == real);
+    let (child, _) = served.iter().find(|(_, lun)| is_child(lun))?;
+    Some(ApiError::conflict(format!(
+        "{} is the parent of LUN {child}, so it cannot be written; add it read-only, or clone it",
+        path.display()
+    )))
 }

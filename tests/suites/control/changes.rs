@@ -310,7 +310,7 @@ fn readded_lun_keeps_identity() {
         assert_eq!(after[member], before[member], "{member}");
     }
     assert_eq!(after["size"], 8 << 20);
-    assert!(PROGRAMS.ctl_refused(&target, &["lun", "add", &path]).contains("given twice"));
+    assert!(PROGRAMS.ctl_refused(&target, &["lun", "add", &path]).contains("is already the image of LUN"));
     assert!(
         PROGRAMS.ctl_refused(&target, &["lun", "add", &folder.name("no.vhdx")]).contains("does not exist")
     );

@@ -83,9 +83,9 @@ pub enum ChangeError {
     },
     /// Initiators that are logged in have written to the content that would be replaced.
     #[error(
-        "target {target}, LUN {number}: it was written by {}, still logged in; unmount it and log out there, or \
-         use --force",
-        writers::list(initiators)
+        "target {target}, LUN {number}: it was written by {}, still logged in; end its claim there, or unmount it \
+         and log out, or use --force",
+        writers::list(nodes)
     )]
     InUse {
         /// The target.
@@ -94,6 +94,8 @@ pub enum ChangeError {
         number: u16,
         /// The initiators.
         initiators: Vec<IscsiName>,
+        /// The same initiators, by the node names that they have told, or else by their iSCSI names.
+        nodes: Vec<String>,
     },
     /// Draining timed out. The LUN is already hidden from all sessions, but its image is still in use.
     #[error(

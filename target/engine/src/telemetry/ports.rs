@@ -168,9 +168,13 @@ impl Ports {
     }
 
     /// The name that the port has told, unless that says no more than its iSCSI name.
+    pub(crate) fn alias(&self, initiator: &InitiatorPort, target: &TargetPort) -> Option<Name> {
+        let name = self.with(initiator, target, |port| port.name.clone())??;
+        (name != Name::new(&initiator.name, None)).then_some(name)
+    }
+
     pub(crate) fn alias_of(&self, nexus: &Nexus) -> Option<Name> {
-        let name = self.with(&nexus.initiator, &nexus.target, |port| port.name.clone())??;
-        (name != Name::new(&nexus.initiator.name, None)).then_some(name)
+        self.alias(&nexus.initiator, &nexus.target)
     }
 
     /// Whether another initiator has preempted the port on a LUN, and it has not recovered since.

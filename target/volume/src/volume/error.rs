@@ -62,6 +62,12 @@ pub enum PrepareError {
         path.display()
     )]
     SameImage { path: PathBuf, first: String, second: String },
+    /// A new LUN has the image of a LUN that is open.
+    #[error(
+        "{} is already the image of LUN {lun}; to export it again, use `ctl lun add --same-as`, or `same_as` in a file",
+        path.display()
+    )]
+    ServedImage { path: PathBuf, lun: String },
     /// Two LUNs have the same serial number or NAA designator.
     #[error(
         "{first} and {second} have the same {what}; give one of them a different value or its own identity"
@@ -174,8 +180,8 @@ pub enum VolumeError {
     #[error("{} was truncated by another process; use `ctl lun reopen` first, or `ctl lun insert` if it is ejected", .0.display())]
     Truncated(PathBuf),
     #[error(
-        "{} was moved, replaced or removed while being served; nothing was changed. Move it back. If the initiators' \
-         data is in an unlinked file, copy it from the LUN with `lunkeep-initiator copy` before the server stops",
+        "{} was moved, replaced or removed while being served; nothing was changed. Move it back or, before the \
+         server stops, rescue its data by converting the LUN: `ctl lun convert`",
         .0.display()
     )]
     Replaced(PathBuf),

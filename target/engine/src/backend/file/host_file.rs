@@ -103,7 +103,7 @@ pub enum HostFileError {
 fn remedy(holder: Option<&str>, access: Access) -> &'static str {
     match access {
         _ if holder == Some(&lock_holder::this_process()) => {
-            ": it is already served as a LUN, or was given twice"
+            ": it is the image of a LUN, or the parent of one"
         }
         Access::ReadOnly => " for writing; stop that process first",
         Access::ReadWrite => "; stop that process first, or open the image read-only in both",

@@ -4,7 +4,7 @@
 //! corrupt the new content. A writer that is not logged in may have ended for good, so it does not prevent the
 //! change. Its I/O fails instead if it returns without attaching the disk again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -26,6 +26,8 @@ pub(super) struct Check {
     writers: Arc<Writers>,
     /// The writers that were not logged in when the check was prepared.
     absent: BTreeSet<IscsiName>,
+    /// The node names that the others have told.
+    nodes: BTreeMap<IscsiName, String>,
 }
 
 impl Check {
@@ -34,7 +36,9 @@ impl Check {
         if initiators.is_empty() {
             return Ok(());
         }
-        Err(ChangeError::InUse { target: self.target.clone(), number: self.number, initiators })
+        let node = |name| self.nodes.get(name).cloned().unwrap_or_else(|| name.to_string());
+        let nodes = initiators.iter().map(node).collect();
+        Err(ChangeError::InUse { target: self.target.clone(), number: self.number, initiators, nodes })
     }
 
     /// Fails the I/O of the absent writers. Returns those for which that is new, and must be stored.
@@ -51,13 +55,18 @@ impl Check {
 impl ServerHandle {
     pub(super) fn writers(&self, target: &IscsiName, number: u16, unit: &Arc<Unit>) -> Check {
         let mut absent = unit.writers.names();
+        let mut nodes = BTreeMap::new();
         // Another target may export the unit too.
         for session in self.shared.sessions.all() {
             if !session.has_left.load(Ordering::Relaxed) && session.view.has(unit) {
-                absent.remove(&session.initiator.name);
+                let Some(port) = &session.target else { continue };
+                let initiator = &session.initiator;
+                absent.remove(&initiator.name);
+                let told = self.shared.events.ports.alias(initiator, port);
+                nodes.extend(told.map(|name| (initiator.name.clone(), name.node)));
             }
         }
-        Check { target: target.clone(), number, writers: unit.writers.clone(), absent }
+        Check { target: target.clone(), number, writers: unit.writers.clone(), absent, nodes }
     }
 
     /// Fails with [`ChangeError::InUse`] if an initiator that is logged in has written to the LUN.
@@ -68,9 +77,9 @@ impl ServerHandle {
     }
 }
 
-pub(super) fn list(initiators: &[IscsiName]) -> String {
-    let named = Vec::from_iter(initiators.iter().take(NAMED_MAX).map(IscsiName::as_str)).join(", ");
-    match initiators.len().saturating_sub(NAMED_MAX) {
+pub(super) fn list(nodes: &[String]) -> String {
+    let named = nodes[..nodes.len().min(NAMED_MAX)].join(", ");
+    match nodes.len().saturating_sub(NAMED_MAX) {
         0 => named,
         more => format!("{named} and {more} more"),
     }

@@ -18,7 +18,7 @@ use crate::volume::rules::dependents::Dependents;
 /// changed since `lun` was opened.
 ///
 /// # Errors
-/// [`PrepareError::SameImage`] or [`PrepareError::SameIdentity`] for a duplicate.
+/// [`PrepareError::ServedImage`] or [`PrepareError::SameIdentity`] for a duplicate.
 pub fn refuse_duplicate_identity(
     lun: &PreparedLun,
     place: &str,
@@ -93,8 +93,10 @@ impl Seen {
     ) -> Result<bool, PrepareError> {
         let served = self.served.iter().find(|(_, lun)| lun.key() == Some(key));
         let served = served.map(|(first, lun)| (first.clone(), lun.may_share_image()));
+        let is_served = served.is_some();
         match self.images.insert(key, (place.into(), may_share)).or(served) {
             Some((_, true)) if may_share => Ok(true),
+            Some((lun, _)) if is_served => Err(PrepareError::ServedImage { path: path.into(), lun }),
             first => same_image(first.map(|(first, _)| first), place, path).map(|()| false),
         }
     }
