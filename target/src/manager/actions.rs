@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 
 use lunkeep_common::name::IscsiName;
 
@@ -14,6 +15,7 @@ use super::refusal::without_advice;
 use super::snapshots::{LUNS_MAX, obstacle};
 use crate::backend::file::ParentFolders;
 use crate::image::{BlockFile as _, Disk as _, DiskFormat};
+use crate::lun::health::Block;
 use crate::settings::spec::LunAddress;
 use crate::store::Naa;
 use crate::store::snapshots::name_of;
@@ -63,13 +65,18 @@ impl<'a> Actions<'a> {
         let shared =
             exports.find(|other| **other != named.address()).map(|other| format!("it is also LUN {other}"));
         let read = self.reader(named).map(|other| format!("LUN {other} reads its files"));
+        let linked = because(lun.is_linked.load(Ordering::Relaxed), "its path is a symbolic link");
+        let finding = self.inventory.health_of(named).map(|health| health.finding()).unwrap_or_default();
+        let rescue =
+            if finding.block == Block::Writes { "; converting the LUN rescues its data" } else { "" };
+        let moved = finding.displaced.then(|| format!("{}{rescue}", finding.reason));
 
         let first = |reasons: &[&Option<String>]| reasons.iter().find_map(|reason| (*reason).clone());
-        let rename = first(&[&rbd, &nbd, &device, &medium, &closed, &read]);
+        let rename = first(&[&rbd, &nbd, &device, &medium, &closed, &moved, &read]);
         Refusals {
-            grow: first(&[&nbd, &qemu, &read_only, &closed, &claimed]),
+            grow: first(&[&nbd, &qemu, &read_only, &closed, &moved, &claimed]),
             convert: first(&[&rbd, &medium]),
-            delete: first(&[&rename, &read_only, &shared]),
+            delete: first(&[&rename, &read_only, &shared, &linked]),
             rename,
         }
     }

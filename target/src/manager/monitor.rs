@@ -272,6 +272,7 @@ fn server_finding(backend: &NbdBackend) -> Finding {
             state: State::Failed,
             block: Block::Everything,
             overwritten: true,
+            displaced: false,
             reason: failure,
         };
     }

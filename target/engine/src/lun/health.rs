@@ -126,6 +126,8 @@ pub struct Finding {
     pub block: Block,
     /// Another process has changed the content.
     pub overwritten: bool,
+    /// The image's path no longer names the open file.
+    pub displaced: bool,
     pub reason: String,
 }
 
@@ -428,7 +430,7 @@ mod tests {
     }
 
     fn failed(block: Block) -> Finding {
-        Finding { state: State::Failed, block, overwritten: false, reason: "gone".into() }
+        Finding { state: State::Failed, block, reason: "gone".into(), ..Finding::default() }
     }
 
     #[test]

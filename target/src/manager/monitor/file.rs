@@ -244,7 +244,18 @@ impl Watch {
     }
 
     fn failed(&self, block: Block, what: impl std::fmt::Display) -> Finding {
-        Finding { state: State::Failed, block, overwritten: false, reason: format!("{} {what}", self.name()) }
+        Finding {
+            state: State::Failed,
+            block,
+            reason: format!("{} {what}", self.name()),
+            ..Finding::default()
+        }
+    }
+
+    /// The path no longer names the file. That is only a warning unless it blocks I/O.
+    fn displaced(&self, block: Block, what: impl std::fmt::Display) -> Finding {
+        let finding = if block == Block::Nothing { self.warning(what) } else { self.failed(block, what) };
+        Finding { displaced: matches!(self.role, Role::Image { .. }), ..finding }
     }
 
     fn overwritten(&self, block: Block, how: &str) -> Finding {
@@ -253,7 +264,7 @@ impl Watch {
 
     fn check_failed(&self, error: &io::Error) -> Finding {
         if is_gone(error) {
-            self.failed(Block::Writes, "was deleted")
+            self.displaced(Block::Writes, "was deleted")
         } else {
             self.failed(Block::Nothing, format_args!("cannot be checked: {error}"))
         }
@@ -280,7 +291,7 @@ impl Watch {
             && disk.ejected.is_stale()
         {
             let reason = stale.to_string();
-            return Ok(Finding { state: State::Failed, block: Block::Everything, overwritten: true, reason });
+            return Ok(Finding { reason, ..self.overwritten(Block::Everything, "modified") });
         }
         let file_system = match history.file_system {
             Some(known) => known,
@@ -393,10 +404,10 @@ impl Watch {
         };
         match look_up(&self.path) {
             Ok(named) if is_same_file(own, &named, file_system) => Ok(None),
-            Ok(named) if self.is_copy(file, own, &named, history) => {
-                Ok(Some(self.warning("was replaced by a copy; the original is still in use")))
-            }
-            Ok(_) => Ok(Some(self.failed(Block::Writes, "was replaced by another file"))),
+            Ok(named) if self.is_copy(file, own, &named, history) => Ok(Some(
+                self.displaced(Block::Nothing, "was replaced by a copy; the original is still in use"),
+            )),
+            Ok(_) => Ok(Some(self.displaced(Block::Writes, "was replaced by another file"))),
             Err(error) if is_gone(&error) => {
                 let current = current_path(file).unwrap_or_default();
                 let is_silly = is_silly_name(&current);
@@ -406,14 +417,13 @@ impl Watch {
                 let is_linked =
                     file_system != FileSystem::Smb && stat(file, StatxFlags::NLINK)?.stx_nlink > 0;
                 Ok(Some(match (is_silly, is_moved, is_linked) {
-                    (false, true, _) => self.warning(format_args!(
-                        "was moved to {}; the next start will not find it",
-                        current.display()
-                    )),
-                    (false, false, true) => {
-                        self.warning("has another name now; the next start will not find it")
-                    }
-                    _ => self.failed(Block::Writes, "was deleted"),
+                    (false, true, _) => self.displaced(
+                        Block::Nothing,
+                        format_args!("was moved to {}; the next start will not find it", current.display()),
+                    ),
+                    (false, false, true) => self
+                        .displaced(Block::Nothing, "has another name now; the next start will not find it"),
+                    _ => self.displaced(Block::Writes, "was deleted"),
                 }))
             }
             // Report nothing: the path could not be checked, but the open file still works.
@@ -510,7 +520,7 @@ mod tests {
         watch.history.lock().content = None;
         assert!(check(&watch).reason.contains("cannot be checked"));
         fs::remove_file(&path).unwrap();
-        assert_eq!(check(&watch), watch.failed(Block::Writes, "was deleted"));
+        assert_eq!(check(&watch), watch.displaced(Block::Writes, "was deleted"));
     }
 
     #[test]

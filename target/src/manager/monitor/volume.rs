@@ -78,6 +78,7 @@ impl Volumes {
             state: State::Stalled,
             block: Block::Nothing,
             overwritten: false,
+            displaced: false,
             reason: format!("the file system of {} does not respond", file.name()),
         })
     }

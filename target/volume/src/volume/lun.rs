@@ -107,6 +107,8 @@ pub struct PreparedLun {
     pub image: Mutex<LunImage>,
     /// Whether the image was created when this LUN was opened.
     pub created: bool,
+    /// Whether the LUN's `path` option was a symbolic link when it was opened.
+    pub is_linked: AtomicBool,
     /// The stored NAA designator. It identifies the LUN within the server, even if initiators see a different
     /// designator.
     pub naa: Naa,

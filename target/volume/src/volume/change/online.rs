@@ -130,6 +130,10 @@ impl Rollback<'_> {
 /// message says otherwise.
 pub fn grow(lun: &PreparedLun, parents: &Arc<ParentFolders>, size: u64) -> Result<(), VolumeError> {
     let (image, file) = writable(lun)?;
+    if parents.lineage(&file).is_err() {
+        // If the file is gone, this is the error that says so.
+        named(&image, &file)?;
+    }
     let rollback = Rollback { image: &image, file: &file, parents };
     let content: Arc<dyn BlockFile> = file.clone();
     let work = |disk: Arc<dyn Disk>| {

@@ -218,6 +218,7 @@ pub(super) fn prepared(
     PreparedLun {
         path: image.spec.path.clone().into(),
         format: image.format.into(),
+        is_linked: settings.path.is_symlink().into(),
         read_only: settings.read_only.into(),
         image: Mutex::new(image),
         created: false,

@@ -249,6 +249,7 @@ fn join(
     Ok(Some(PreparedLun {
         path: spec.path.clone().into(),
         format: DiskFormat::from(Format::Raw).into(),
+        is_linked: false.into(),
         read_only: spec.read_only.into(),
         image: Mutex::new(LunImage { spec: spec.clone(), format: Format::Raw.into(), file: None }),
         created: lun.created(),
