@@ -26,6 +26,9 @@ pub(crate) struct DeleteLun {
     /// Delete it even if it has registrations, or an initiator that has written to it is logged in.
     #[serde(default)]
     pub(crate) force: bool,
+    /// The `fingerprint` from `/v1/users`. The request is refused if that answer has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) fingerprint: Option<String>,
 }
 
 /// The result of deleting a LUN.
@@ -56,6 +59,7 @@ impl Manager {
         let has_registrations = self.server.has_registrations(&named.lun.naa.to_bytes())
             || LunFolder::registered_in(&named.lun.folder.current_path()).is_some();
         self.refuse_other_names(&named, &settings.path).map_err(refused)?;
+        self.refuse_unseen(std::slice::from_ref(&named), request.fingerprint.as_deref())?;
         if !request.force {
             self.refuse_users(&named, has_registrations).map_err(refused)?;
         }

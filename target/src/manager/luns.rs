@@ -27,6 +27,7 @@ impl Manager {
         saving: &Saving,
     ) -> Result<model::LunRemoved, ApiError> {
         if let Some(address) = self.inventory.failed_at(&request.lun) {
+            self.refuse_unseen(&[], request.fingerprint.as_deref())?;
             let _under_way = self.changes.begin(vec![Scope::Lun(address.clone())])?;
             let apply = async { Ok(self.inventory.failed().remove(&address)) };
             self.saved(saving, false, &|spec| temporary::remove_lun(spec, &address), apply).await?;
@@ -36,6 +37,7 @@ impl Manager {
         let named = self.inventory.named(&request.lun)?;
         let _under_way = self.changes.begin_removal(named.touched(), self.server.drain_timeout())?;
         let named = self.inventory.still(named)?;
+        self.refuse_unseen(std::slice::from_ref(&named), request.fingerprint.as_deref())?;
         Ok(model::LunRemoved { lun: named.name(), closed: self.remove_served(named, saving).await? })
     }
 

@@ -88,9 +88,7 @@ impl Manager {
     /// The LUNs of `target` that have the snapshot `name`, or may have it. Blocks.
     pub(super) fn luns_with_snapshot(&self, target: IscsiName, name: &str) -> Vec<Named> {
         let hung = hung(&self.inventory, Some(&target));
-        let group = Group::survey(&self.maintenance, target, &hung);
-        let unknown = group.luns.iter().filter(|named| group.unreadable.contains_key(&named.address()));
-        group.entries(name).map(|(member, _)| &member.named).chain(unknown).cloned().collect()
+        Group::survey(&self.maintenance, target, &hung).having(name)
     }
 
     /// Blocks.
@@ -164,7 +162,7 @@ impl Manager {
     }
 
     pub(crate) async fn revert_snapshot(&self, request: RevertSnapshot) -> Result<SnapshotChanged, ApiError> {
-        let RevertSnapshot { target, lun, name, force, partial } = request;
+        let RevertSnapshot { target, lun, name, force, partial, fingerprint } = request;
         let (mut group, _under_way) = match &lun {
             None => self.begin_group(target.as_deref())?,
             Some(lun) => {
@@ -174,6 +172,7 @@ impl Manager {
             }
         };
         let name = name.map_or_else(|| group.current(), Ok)?;
+        self.refuse_unseen(&group.having(&name), fingerprint.as_deref())?;
         let luns =
             rbd::revert(&self.maintenance, rbd_candidates(&group, &name)?, &name, partial, force).await?;
         if !luns.is_empty() {

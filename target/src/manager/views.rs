@@ -57,6 +57,7 @@ impl Manager {
             targets,
             memory: Some(Memory { budget: memory.budget, used: memory.used }),
             warnings,
+            has_config_file: self.config_file.is_some(),
             temporary: temporary::describe_all(&self.inventory, &self.configuration),
         })
     }

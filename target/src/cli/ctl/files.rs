@@ -41,7 +41,8 @@ pub(super) struct DeleteArgs {
 
 impl DeleteArgs {
     pub(super) fn run(&self, context: &CtlContext) -> Result<(), Failure> {
-        let request = DeleteLun { lun: self.lun.clone(), dry_run: self.dry_run, force: self.force };
+        let request =
+            DeleteLun { lun: self.lun.clone(), dry_run: self.dry_run, force: self.force, fingerprint: None };
         context.change("/v1/luns/delete", &request, |LunDeleted { lun, removed }| {
             let paths: String = removed.iter().map(|path| format!("\n  {}", path.display())).collect();
             format!("{lun}: {}:{paths}", if self.dry_run { "would remove" } else { "deleted; removed" })

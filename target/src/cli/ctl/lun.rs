@@ -299,7 +299,7 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
         Command::Rename(args) => args.run(context),
         Command::Delete(args) => args.run(context),
         Command::Remove(NameArgs { lun }) => {
-            let request = model::LunName { lun: lun.clone() };
+            let request = model::LunName { lun: lun.clone(), fingerprint: None };
             context.change("/v1/luns/remove", &request, show::lun_removed)
         }
         Command::Grow(GrowArgs { lun, size }) => {

@@ -92,6 +92,7 @@ pub(super) fn run(
                 name: name.clone(),
                 force: *force,
                 partial: *partial,
+                fingerprint: None,
             };
             context.post("/v1/snapshots/revert", &request, |done: &SnapshotChanged| {
                 let mut lines = vec![changed(done, "reverted to")];

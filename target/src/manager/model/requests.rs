@@ -57,6 +57,9 @@ pub(crate) struct Nothing {}
 pub(crate) struct LunName {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
+    /// The `fingerprint` from `/v1/users`. The request is refused if that answer has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fingerprint: Option<String>,
 }
 
 /// Names a LUN.

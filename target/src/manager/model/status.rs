@@ -46,6 +46,9 @@ pub(crate) struct Status {
     pub(crate) targets: Vec<Target>,
     /// The memory budget.
     pub(crate) memory: Option<Memory>,
+    /// Whether the server has a configuration file, in which changes can be saved.
+    #[serde(default)]
+    pub(crate) has_config_file: bool,
     /// Changes that are not saved in the configuration file, and are lost when the server stops.
     #[serde(default)]
     pub(crate) temporary: Vec<String>,

@@ -248,6 +248,12 @@ impl Group {
         self.members.iter().filter_map(move |member| Some((member, member.catalog.entry(name)?)))
     }
 
+    /// The LUNs that have the snapshot `name`, or may have it.
+    pub(super) fn having(&self, name: &str) -> Vec<Named> {
+        let unknown = self.luns.iter().filter(|named| self.unreadable.contains_key(&named.address()));
+        self.entries(name).map(|(member, _)| &member.named).chain(unknown).cloned().collect()
+    }
+
     /// Whether LUNs got the name `name` at different times, so that it stands for no single instant.
     pub(super) fn is_partial(&self, name: &str) -> bool {
         let mut sets = self.entries(name).map(|(_, entry)| entry.set);

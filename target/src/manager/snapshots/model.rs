@@ -46,6 +46,9 @@ pub(crate) struct RevertSnapshot {
     /// Revert even if the LUNs got this name at different times, or a LUN that may have it is not open.
     #[serde(default)]
     pub(crate) partial: bool,
+    /// The `fingerprint` from `/v1/users`. The request is refused if that answer has changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) fingerprint: Option<String>,
 }
 
 /// A snapshot to delete.
