@@ -33,7 +33,8 @@ pub(crate) struct Body {
 }
 
 /// How advice for the command line begins: an option, or a command.
-const ADVICE: [&str; 12] = [
+const ADVICE: [&str; 13] = [
+    " --disk",
     " --force",
     " --partial",
     " --leave-snapshots",
@@ -53,6 +54,7 @@ const OVERRIDES: [(&str, &str); 3] =
 
 /// `message` up to the clause that first names an option or a command. Messages give their cause first.
 pub(super) fn without_advice(message: &str) -> &str {
+    let message = message.split_once(" (format=").map_or(message, |(cause, _)| cause);
     let Some(advice) = ADVICE.iter().filter_map(|start| message.find(start)).min() else { return message };
     let before = &message[..=advice];
     let clause = ["; ", ". ", ": ", ", or ", ", so "].iter().filter_map(|start| before.rfind(start)).max();

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener};
 use super::*;
 
 const GIB: u64 = 1 << 30;
-const CLOSED: &str = "!document.getElementById('dialog').open";
+pub(crate) const CLOSED: &str = "!document.getElementById('dialog').open";
 
 fn luns(served: &Served) -> Vec<Value> {
     ask(served, "/v1/status")["targets"][0]["luns"].as_array().unwrap().clone()
@@ -16,7 +16,7 @@ fn snapshots(served: &Served) -> usize {
     ask(served, "/v1/snapshots")["snapshots"].as_array().unwrap().len()
 }
 
-fn confirm(browser: &mut Browser) {
+pub(crate) fn confirm(browser: &mut Browser) {
     browser.click("#confirm");
     browser.wait(CLOSED);
 }
@@ -30,7 +30,19 @@ pub(crate) fn administrator_adds_a_lun() {
     browser.click("#confirm");
     browser.wait_for_text("#problem", "not an absolute path");
     check_layout(&mut browser, "add-phone", PHONE);
+    served.folder.write("unknown.dat", &"x".repeat(4096));
+    browser.set("[name=size]", "");
+    for (file, advice) in [("logs.vhdx", "give its size."), ("unknown.dat", "the format raw.")] {
+        browser.set("[name=path]", &served.folder.name(file));
+        browser.click("#confirm");
+        browser.wait_for_text("#problem", advice);
+    }
     assert_eq!(luns(&served).len(), 3);
+    browser.set("[name=format]", "raw");
+    confirm(&mut browser);
+    browser.wait_for_text(&row(3), "unknown.dat · 4 KiB");
+    served.ctl("lun remove 3");
+    browser.click("[data-control=add]");
 
     browser.set("[name=path]", &served.folder.name("logs.vhdx"));
     browser.set("[name=size]", "1.5");
@@ -101,8 +113,12 @@ pub(crate) fn revert_names_every_target_and_host_that_it_affects() {
         browser.click(&own("revert"));
         browser.wait_for_text("#overrides", "Revert although");
         assert_eq!(
-            browser.each("#effect p", "innerText").as_array().unwrap()[1..],
-            ["Targets: cluster, other", "Logged-in hosts: a, reader"]
+            browser.each("#effect p", "innerText").as_array().unwrap()[1..4],
+            [
+                "Erases changes on 2 disks: quorum.vhdx (LUN 0), data.vhdx (LUN 1)",
+                "Targets: cluster, other",
+                "Logged-in hosts: a, reader"
+            ]
         );
         browser.click("#confirm");
         browser.wait_for_text("#problem", cause);
@@ -129,16 +145,19 @@ pub(crate) fn administrator_converts_renames_and_deletes_a_lun() {
     let own = |control| format!("{} [data-control={control}]", row(0));
     browser.click(&format!("{} summary", row(0)));
     browser.click(&own("convert"));
-    browser.set("[name=path]", &served.folder.name("flat.raw"));
+    browser.set("[name=path]", "flat.raw");
+    browser.wait_for_text("#effect", "Its 1 snapshot (base) will stay");
+    browser.wait_for_text("#overrides", "leave its snapshots");
+    assert!(!browser.text("#effect").contains("configuration file"));
     browser.click("#confirm");
-    browser.wait_for_text("#problem", "it has the snapshot base");
+    browser.wait_for_text("#problem", "tick the box");
     browser.click("[name=leave_snapshots]");
     confirm(&mut browser);
     browser.wait_for_text(&row(0), "flat.raw · 1 GiB");
     browser.wait_for_text("#luns", "Cannot create snapshot: LUN 0 is a raw image");
 
     browser.click(&own("rename"));
-    browser.set("[name=path]", &served.folder.name("<i>.raw"));
+    browser.set("[name=path]", "<i>.raw");
     confirm(&mut browser);
     browser.wait_for_text(&row(0), "<i>.raw · 1 GiB");
     assert!(peer.is_ready(0));

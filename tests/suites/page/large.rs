@@ -38,13 +38,19 @@ pub(crate) fn large_lab_is_short_and_puts_its_problems_first() {
     assert!(screens(&mut browser) <= 4, "{} screens", screens(&mut browser));
     check_layout(&mut browser, "large-phone", PHONE);
 
-    for (filter, luns) in
-        [("vm3-7.", vec![(3, 7)]), ("LAB05/1", vec![(5, 1)]), ("charlie", vec![(17, 9)]), ("nothing", vec![])]
-    {
+    for (filter, luns) in [
+        ("vm3-7.", vec![(3, 7)]),
+        ("LAB05/1", vec![(5, 1)]),
+        ("charlie", vec![(17, 9)]),
+        ("lab05 LUN 9", vec![(5, 9)]),
+        ("nothing", vec![]),
+    ] {
         browser.set("#filter", filter);
         let luns = Vec::from_iter(luns.iter().map(|(target, number)| format!("{}/{number}", name(*target))));
         assert_eq!(browser.each("[data-lun]", "dataset.lun"), json!(luns), "{filter}");
     }
+    browser.set("#filter", "delta");
+    assert_eq!(browser.each("[data-lun]", "dataset.lun")[0], format!("{}/9", name(12)));
     browser.click("#alarm");
     browser.click("#problems a");
     browser.wait_for_text(&format!("[data-lun='{troubled}'][open]"), "charlie is gone");

@@ -4,6 +4,7 @@
 
 mod browser;
 mod cluster;
+mod confirmations;
 mod controls;
 mod failover;
 mod firefox;

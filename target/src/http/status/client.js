@@ -25,8 +25,9 @@ class Denied extends Error {}
 class Silent extends Error {}
 // The server has answered with an error.
 class Refused extends Error {
-  constructor({ error, cause, overridden_by }) {
+  constructor({ error, cause, overridden_by }, status) {
     super(cause ?? error);
+    this.status = status;
     this.overriddenBy = overridden_by;
   }
 }
@@ -45,7 +46,7 @@ async function send(path, options) {
   const isJson = answer.headers.get("Content-Type")?.startsWith("application/json");
   if (!isJson) throw new Refused({ error: `the answer was ${answer.status} ${answer.statusText}` });
   const body = JSON.parse(text);
-  if (!answer.ok) throw new Refused(body);
+  if (!answer.ok) throw new Refused(body, answer.status);
   // The header has whole seconds, so a small difference means nothing.
   const ahead = Date.parse(answer.headers.get("Date")) - Date.now();
   skew = Math.abs(ahead) > 3000 ? ahead : 0;

@@ -82,6 +82,7 @@ function clock(time) {
 }
 
 const count = (n, noun) => `${n} ${noun}${n === 1 ? "" : "s"}`;
+const briefly = names => names.length > 5 ? `${names.slice(0, 4).join(", ")} and ${names.length - 4} more` : names.join(", ");
 const percent = part => `${Math.round(part * 100)} %`;
 const short = name => name.split(":").pop() || name;
 const fileName = path => path.split("/").pop();

@@ -13,7 +13,11 @@ function showEvents(targets) {
   // An event's subject is a target, `TARGET/NUMBER`, or a list of `TARGET LUN NUMBER`.
   const selected = new Set(targets.flatMap(own => own.luns.map(lun => lun.name)));
   const isOfSelected = ({ subject }) => subject.split(", ").some(place => selected.has(place.replace(" LUN ", "/")));
-  const isWanted = event => matches(event.summary, event.subject) || isOfSelected(event);
+  // A snapshot of several LUNs has one event, whose subject is their target, or empty.
+  const snapshots = filterWords().length ? targets.flatMap(selectSnapshots) : [];
+  const isOfSnapshot = ({ subject, text }) =>
+    snapshots.some(({ target, name }) => [target, ""].includes(subject) && `${text} `.includes(`snapshot ${name} `));
+  const isWanted = event => matches(event.summary, event.subject) || isOfSelected(event) || isOfSnapshot(event);
   const events = known.events.filter(event => (at("routine").checked || !event.routine) && isWanted(event));
   const shown = new Map([...at("events").children].map(item => [item.dataset.key, item]));
   const items = events.reverse().map(event => {

@@ -12,21 +12,20 @@ function showTargets(targets) {
   const details = {
     reservations: byName(known.reservations?.luns, own => own.lun),
     space: byName(known.space?.luns, own => `${own.target}/${own.number}`),
-    snapshots: groupBy(known.snapshots?.snapshots ?? [], own => own.target),
   };
   const isSmall = targets.length === 1 || targets.flatMap(own => own.luns).length <= FIRST;
   const [shown, more] = abridge("targets", targets, "target");
-  const blocks = shown.map(own => targetBlock(own, unfolded.get(own.target.name) ?? (isSmall || own.problems.length > 0), details));
+  const blocks = shown.map(own => targetBlock(own, unfolded.get(own.target.name) ?? (isSmall || own.hasHeld || own.problems.length > 0), details));
   const none = filterWords().length ? "Nothing matches the filter." : "No target is served.";
   fill(at("luns"), blocks.length ? [...blocks, more] : [make("p", "soft", none)]);
 }
 
-function targetBlock({ target, luns, problems }, isOpen, details) {
+function targetBlock({ target, luns, total, problems }, isOpen, details) {
   const usage = luns.map(({ name }) => details.space.get(name));
   const used = usage.reduce((sum, own) => sum + (own?.disk_usage ?? 0) + (own?.snapshot_usage ?? 0), 0);
   const facts = [
     target.alias,
-    count(luns.length, "LUN"),
+    (luns.length < total ? `${luns.length} of ` : "") + count(total, "LUN"),
     count(target.sessions, "session"),
     used > 0 && `${bytes(used)} used`,
     target.redirect && `redirected to ${target.redirect.to}`,
@@ -41,9 +40,9 @@ function targetBlock({ target, luns, problems }, isOpen, details) {
 
 function targetContent(target, luns, details) {
   const [shown, moreLuns] = abridge(`LUNs of ${target.name}`, luns, "LUN");
-  const taken = details.snapshots.get(target.name) ?? [];
+  const taken = selectSnapshots({ target, luns });
   const roots = taken.filter(snapshot => !taken.some(other => other.name === snapshot.parent));
-  const tree = roots.flatMap(root => snapshotRows(taken, root, 0));
+  const tree = roots.flatMap(root => snapshotRows(taken, root, 0, luns));
   const [snapshots, moreSnapshots] = abridge(`snapshots of ${target.name}`, tree, "snapshot");
   const subject = { target: target.name };
   return [
@@ -86,8 +85,8 @@ function lunRow({ lun, name, problems }, details) {
     withData(make("span", "soft end", activity(lun)), { activity: "" }));
   const summary = [title, usage, ...problemLines(problems.filter(own => own.text !== lun.summary))];
   const row = disclosure(name, summary, lunDetail(lun, space, details.reservations.get(name)));
-  const { grow, convert, rename, delete: remove } = lun.refusals;
-  const offers = [["Grow", "grow", grow], ["Convert", "convert", convert], ["Rename", "rename", rename], ["Delete", "delete", remove]];
+  const { grow, convert, rename, delete: erase } = lun.refusals;
+  const offers = [["Grow", "grow", grow], ["Convert", "convert", convert], ["Rename", "rename", rename], ["Remove", "remove"], ["Delete", "delete", erase]];
   row.append(controls({ lun: name, path: lun.path, size: lun.size }, offers) ?? "");
   row.className = "row";
   return withData(row, { lun: name });
@@ -124,14 +123,17 @@ function lunDetail({ path, format, size, chain, claim, gateway, tasks }, space, 
   ];
 }
 
-function snapshotRows(all, { target, name, created, state, progress, current }, depth) {
+function snapshotRows(all, { target, name, created, state, progress, current, files }, depth, luns) {
+  const hidden = files.filter(file => !luns.some(({ lun }) => lun.number === file.number)).length;
   const row = make("div", "row line",
     make("span", "name", `snapshot ${name}`),
     make("time", "soft", clock(created * 1000)),
+    make("span", "soft", files.length === 1 ? `of LUN ${files[0].number}` : `of ${files.length} LUNs`),
+    tag(hidden && `${hidden} hidden by the filter`, "warn"),
     tag(current && "current"),
     tag(progress === null ? state !== "complete" && state : `merging, ${percent(progress)}`),
     ["complete", "partial"].includes(state) && control("Revert", "revert", { target, name }));
   row.style.paddingLeft = `${Math.min(depth, 6)}rem`;
-  const children = all.filter(child => child.parent === name).flatMap(child => snapshotRows(all, child, depth + 1));
+  const children = all.filter(child => child.parent === name).flatMap(child => snapshotRows(all, child, depth + 1, luns));
   return [withData(row, { snapshot: `${depth}/${name}` }), ...children];
 }
