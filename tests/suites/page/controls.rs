@@ -30,7 +30,7 @@ pub(crate) fn administrator_adds_a_lun() {
     browser.click("#confirm");
     browser.wait_for_text("#problem", "not an absolute path");
     check_layout(&mut browser, "add-phone", PHONE);
-    served.folder.write("unknown.dat", &"x".repeat(4096));
+    served.folder.write("unknown.dat", "x".repeat(4096));
     browser.set("[name=size]", "");
     for (file, advice) in [("logs.vhdx", "give its size."), ("unknown.dat", "the format raw.")] {
         browser.set("[name=path]", &served.folder.name(file));
