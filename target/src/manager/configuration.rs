@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::Weak;
 
@@ -12,6 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::settings::error::SettingError;
 use crate::settings::lun::{Effect, LunOption, LunSettings};
 use crate::settings::model::{LunSource, ServeSpec};
+use crate::settings::paths::absolute;
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::PreparedLun;
@@ -95,6 +97,8 @@ pub(crate) struct Additions {
     updated: BTreeMap<usize, (Weak<PreparedLun>, LunSettings)>,
     /// The LUNs that are added but not saved, with their settings, which are `None` for a `same_as` LUN.
     luns: BTreeMap<LunAddress, (Weak<PreparedLun>, Option<LunSettings>)>,
+    /// The paths that disks have left, each with the disk's present path; `None` if it is deleted.
+    left: BTreeMap<PathBuf, Option<PathBuf>>,
 }
 
 impl Additions {
@@ -105,8 +109,23 @@ impl Additions {
         image: Option<LunSettings>,
     ) {
         self.luns.retain(|_, (lun, _)| lun.strong_count() > 0);
-        image.iter().for_each(|image| self.set_options(lun, image));
+        if let Some(image) = &image {
+            self.set_options(lun, image);
+            self.left.remove(&absolute(&image.path));
+        }
         self.luns.insert(address.clone(), (Arc::downgrade(lun), image));
+    }
+
+    /// Takes note that the disk at `from` has moved `to` another path, or is deleted.
+    pub(super) fn leave(&mut self, from: &Path, to: Option<&Path>) {
+        let (from, to) = (absolute(from), to.map(Path::to_owned));
+        self.left.values_mut().filter(|now| now.as_ref() == Some(&from)).for_each(|now| now.clone_from(&to));
+        self.left.insert(from, to);
+    }
+
+    /// Where the disk that has left `path` is: `Some(None)` if it is deleted, and `None` if it has not left.
+    pub(super) fn successor(&self, path: &Path) -> Option<Option<PathBuf>> {
+        self.left.get(&absolute(path)).cloned()
     }
 
     pub(super) fn set_options(&mut self, lun: &Arc<PreparedLun>, options: &LunSettings) {

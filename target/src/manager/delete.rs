@@ -11,6 +11,7 @@ use super::refusal::ApiError;
 use super::save::Saving;
 use super::state::Manager;
 use crate::store::LunFolder;
+use crate::telemetry::events::EventKind;
 use crate::volume::change::delete::Delete;
 
 /// Stops serving a LUN, and deletes its image with its snapshots and state.
@@ -64,10 +65,13 @@ impl Manager {
             self.refuse_users(&named, has_registrations).map_err(refused)?;
         }
         if !request.dry_run {
+            let event = format!("LUN deleted, with its image {}", named.lun.path.display());
             self.remove_served(named, saving).await?;
             delete.run(has_registrations).map_err(|error| {
                 ApiError::failed(format!("LUN {lun} is no longer served, but files of it remain: {error}"))
             })?;
+            self.configuration.additions().leave(&settings.path, None);
+            self.server.events().record(EventKind::Configuration, &lun, "", event);
         }
         Ok(LunDeleted { lun, removed })
     }

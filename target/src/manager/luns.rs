@@ -75,7 +75,9 @@ impl Manager {
             return Ok(named.changed());
         }
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| online::grow(lun, parents, size);
-        let event = format!("grown to {}", size::display(size));
+        // An empty event is not recorded.
+        let event =
+            if size > geometry.size { format!("grown to {}", size::display(size)) } else { String::new() };
         self.maintenance.change(&named, MediumChange::Same, &event, work).await?;
         Ok(named.changed())
     }
@@ -116,9 +118,9 @@ fn may_grow(lun: &PreparedLun, size: u64) -> Result<(), ApiError> {
     let geometry = lun.disk.geometry();
     if size < geometry.size {
         return Err(ApiError::conflict(format!(
-            "it has {} bytes, and can only grow while it is served: initiators may have data beyond the new end. To \
+            "it has {}, and can only grow while it is served: initiators may have data beyond the new end. To \
              shrink it, remove the LUN, use `image resize`, and add it again",
-            geometry.size
+            size::display(geometry.size)
         )));
     }
     if !size.is_multiple_of(geometry.logical_block.into()) {

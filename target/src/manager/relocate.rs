@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -64,7 +65,8 @@ impl Manager {
         let (to, golden) = (rename.to.clone(), rename.golden.clone());
         let adjust = move |it: LunSettings| LunSettings { from: it.from.or_else(|| golden.clone()), ..it };
         let work: Box<Work> = Box::new(move |lun, parents, save| rename.run(lun, parents, save));
-        self.relocate_lun(&named, saving, &to, adjust, "renamed", work).await?;
+        let event = format!("renamed from {} to {}", named.lun.path.display(), to.display());
+        self.relocate_lun(&named, saving, &to, adjust, &event, work).await?;
         Ok(named.changed())
     }
 
@@ -100,7 +102,7 @@ impl Manager {
                 ApiError::conflict(format!("{error}; nothing was changed. Fix that, or use --temporary"))
             })?;
         }
-        let path = to.to_owned();
+        let (from, path) = (old.path.clone(), to.to_owned());
         let entry = Entry {
             inventory: self.inventory.clone(),
             configuration: self.configuration.clone(),
@@ -115,7 +117,10 @@ impl Manager {
         let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {
             work(lun, parents, &mut Writer { entry: &entry, locked: None })
         };
-        self.maintenance.change(named, MediumChange::Same, event, work).await
+        self.maintenance.change(named, MediumChange::Same, event, work).await?;
+        self.configuration.additions().leave(&from, Some(to));
+        named.lun.is_linked.store(false, Ordering::Relaxed);
+        Ok(())
     }
 }
 

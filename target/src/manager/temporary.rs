@@ -239,10 +239,34 @@ pub(super) fn remove_lun(spec: &mut ServeSpec, gone: &LunAddress) {
     }
 }
 
+/// Warns of each configured path that its disk has left.
+pub(super) fn stale_paths(configuration: &Configuration, has_file: bool) -> Vec<String> {
+    let remedy = if has_file { "run `ctl save`" } else { "change the command line" };
+    let config = configuration.active();
+    let warn = |source: &LunSource| {
+        let LunSource::Image(LunSettings { path, .. }) = source else { return None };
+        let now = configuration.additions().successor(path)?;
+        let fate = now.map_or("was deleted".into(), |now| format!("is now {}", now.display()));
+        Some(format!("{} {fate}, and the next start will refuse the old path; {remedy}", path.display()))
+    };
+    config.targets.iter().flat_map(|target| target.luns.values()).filter_map(warn).collect()
+}
+
 /// Describes the changes that a restart would undo.
 pub(super) fn describe_all(inventory: &Inventory, configuration: &Configuration) -> Vec<String> {
     let (config, served) = (configuration.current(), served(inventory, configuration));
-    let parts = Part::between(&config, &served).into_iter().map(|part| part.describe(&config, &served));
+    // A rename, a conversion or a deletion lasts even if it is not saved.
+    let lasts = |part: &Part| {
+        let Part::Lun(lun) = part else { return false };
+        let now = config.image(lun).and_then(|image| configuration.additions().successor(&image.path));
+        now.is_some_and(|now| match served.lun(lun) {
+            Some(LunSource::Image(image)) => now.as_ref() == Some(&image.path),
+            Some(LunSource::SameAs(_)) => false,
+            None => now.is_none(),
+        })
+    };
+    let parts = Part::between(&config, &served).into_iter().filter(|part| !lasts(part));
+    let parts = parts.map(|part| part.describe(&config, &served));
     // Another medium is never saved, because the LUN's identity belongs to its original image.
     let mut media = inventory.luns();
     media.retain(|(_, lun)| lun.properties().removable && lun.image().spec.path != *lun.path);

@@ -45,7 +45,8 @@ impl Manager {
         self.claims.refresh(&self.inventory, &targets).await;
         let actions = Actions::new(&self.inventory, &self.parents);
         let targets = Vec::from_iter(targets.into_iter().map(|target| self.target_view(target, &actions)));
-        let warnings = self.server.warnings();
+        let mut warnings = self.server.warnings();
+        warnings.extend(temporary::stale_paths(&self.configuration, self.config_file.is_some()));
         let memory = self.server.memory();
         Ok(model::Status {
             version: env!("CARGO_PKG_VERSION").into(),

@@ -1,6 +1,8 @@
 //! The sentences that describe events, and the names of nodes in `ctl`.
 
+use lunkeep_tests::http::Door;
 use lunkeep_tests::served::Served;
+use serde_json::json;
 
 use super::*;
 
@@ -152,6 +154,118 @@ fn new_login_ends_the_fenced_mark_only_for_a_cluster_node() {
         let _again = login(&served, "host-1", 1, Some(alias));
         assert_eq!(text(&served, "session list").contains("fenced"), stays_fenced, "{alias}");
     }
+}
+
+/// What the page shows for a refused request.
+fn cause(served: &Served, path: &str, request: &Value) -> String {
+    let reply = Door::Socket(served.target.socket()).ask("POST", path, Some(&request.to_string()));
+    let body: Value = serde_json::from_str(&reply.body).unwrap();
+    body["cause"].as_str().or(body["error"].as_str()).unwrap().to_owned()
+}
+
+fn lun(served: &Served, number: usize) -> Value {
+    served.ctl("status")["targets"][0]["luns"][number].take()
+}
+
+#[test]
+fn claimed_lun_names_its_node_and_stays_reserved() {
+    let served = Served::disk(PROGRAMS, "a.raw,size=4M");
+    let mut a = login(&served, "host-1", 1, Some("vm/1"));
+    assert!(a.is_ready(0));
+    assert_eq!(a.write_blocks(0, 0, &[1; 512], 512).status, 0);
+    send(&mut a, REGISTER, 0, CLAIM_A);
+    send(&mut a, RESERVE, CLAIM_A, 0);
+    let cause = cause(&served, "/v1/luns/delete", &json!({"lun": "0"}));
+    assert!(cause.contains("it was written by vm/1, still logged in; end its claim"), "{cause}");
+    send(&mut a, REGISTER, 0, PARKED_A);
+    assert_eq!(lun(&served, 0)["summary"], "released by vm/1, and reserved for the next claim");
+}
+
+#[test]
+fn changes_to_files_are_told_as_lasting() {
+    let served = Served::disk(PROGRAMS, "a.vhdx,size=4M");
+    let [a, b, c] = ["a.vhdx", "b.vhdx", "c.raw"].map(|name| served.folder.name(name));
+    let check = |fate: Option<&str>| {
+        let warning = |fate| {
+            format!("{a} {fate}, and the next start will refuse the old path; change the command line")
+        };
+        let status = served.ctl("status");
+        assert_eq!(status["warnings"], json!(Vec::from_iter(fate.map(warning))));
+        assert_eq!(status["temporary"], json!([]));
+    };
+    served.ctl("lun grow 0 4M");
+    served.ctl(&format!("lun rename 0 {b}"));
+    check(Some(&format!("is now {b}")));
+    served.ctl(&format!("lun rename 0 {a}"));
+    assert_eq!(served.ctl("status")["warnings"], json!([]));
+    served.ctl(&format!("lun convert 0 {c}"));
+    check(Some(&format!("is now {c}")));
+    let delete = json!({"lun": "0"}).to_string();
+    assert_eq!(
+        Door::Socket(served.target.socket()).ask("POST", "/v1/luns/delete", Some(&delete)).status,
+        200
+    );
+    check(Some("was deleted"));
+    let expected = [
+        format!("LUN 0: renamed from {a} to {b}"),
+        format!("LUN 0: renamed from {b} to {a}"),
+        format!("LUN 0: converted to {c}"),
+        "LUN 0 removed".into(),
+        format!("LUN 0 deleted, with its image {c}"),
+    ];
+    assert_eq!(story(&served), expected);
+}
+
+#[test]
+fn causes_are_true_and_need_no_command_line() {
+    let served = Served::disk(PROGRAMS, "golden.vhdx,size=4M");
+    let [golden, clone, missing, unknown] =
+        ["golden.vhdx", "clone.vhdx", "missing.raw", "unknown.dat"].map(|name| served.folder.name(name));
+    served.ctl("lun remove 0");
+    let lun = served.ctl(&format!("lun add {clone},from={golden}"))["lun"].take();
+    let name = lun.as_str().unwrap();
+    std::fs::write(&unknown, [7; 4096]).unwrap();
+    for (path, ending) in [
+        (&missing, "does not exist. To create it, give its size".into()),
+        (&clone, format!("is already the image of LUN {name}")),
+        (&unknown, "uncompressed raw disk, specify the format raw".into()),
+        (
+            &golden,
+            format!("is the parent of LUN {name}, so it cannot be written; add it read-only, or clone it"),
+        ),
+    ] {
+        let cause = cause(&served, "/v1/luns", &json!({"path": path}));
+        assert!(cause.ends_with(&ending), "{cause}");
+    }
+    let cause = cause(&served, "/v1/luns/grow", &json!({"lun": lun, "size": 1 << 20}));
+    assert!(cause.starts_with("it has 4 MiB, and can only grow"), "{cause}");
+}
+
+#[test]
+fn changes_that_a_link_or_a_lost_file_prevents_are_not_offered() {
+    let served = Served::disk(PROGRAMS, "a.raw,size=4M");
+    let [a, b, c, link] = ["a.raw", "b.raw", "c.raw", "link.raw"].map(|name| served.folder.name(name));
+    std::fs::write(&b, [0; 4096]).unwrap();
+    std::os::unix::fs::symlink(&b, &link).unwrap();
+    served.ctl(&format!("lun add {link}"));
+    assert_eq!(lun(&served, 1)["refusals"]["delete"], "its path is a symbolic link");
+    served.ctl(&format!("lun rename 1 {c}"));
+    assert_eq!(lun(&served, 1)["refusals"]["delete"], Value::Null);
+    std::fs::rename(&c, &b).unwrap();
+    wait_until("the move is noticed", || lun(&served, 1)["refusals"]["rename"].is_string());
+    assert!(lun(&served, 1)["refusals"]["grow"].is_string());
+    assert!(served.refused("lun grow 1 8M").contains("Move it back"));
+
+    std::fs::remove_file(&a).unwrap();
+    let cause = cause(&served, "/v1/luns/grow", &json!({"lun": "0", "size": 8 << 20}));
+    assert!(cause.ends_with("rescue its data by converting the LUN"), "{cause}");
+    wait_until("the deletion is noticed", || lun(&served, 0)["refusals"]["grow"].is_string());
+    for change in ["grow", "rename", "delete"] {
+        let reason = "the image was deleted; converting the LUN rescues its data";
+        assert_eq!(lun(&served, 0)["refusals"][change], reason);
+    }
+    served.ctl(&format!("lun convert 0 {}", served.folder.name("rescued.raw")));
+    wait_until("it can grow again", || lun(&served, 0)["refusals"]["grow"].is_null());
 }
 
 #[test]

@@ -53,7 +53,7 @@ pub(crate) struct Status {
     #[serde(default)]
     pub(crate) temporary: Vec<String>,
     /// Warnings about initiator ports whose session was replaced by a login from another address in the last
-    /// hour.
+    /// hour, and about configured paths that a disk has left.
     #[serde(default)]
     pub(crate) warnings: Vec<String>,
     /// Everything that needs attention, the severe first.
