@@ -237,6 +237,26 @@ def test_failover_is_a_pause(pair: Pair, fault: Callable[[Pair], None]) -> None:
         print(f"{fault.__name__}, {name}: median {statistics.median(seconds)} s of {seconds}")
 
 
+def test_active_host_outlasts_reboots_of_the_standby(pair: Pair) -> None:
+    active = pair.active
+    boot = active.run("cat /proc/sys/kernel/random/boot_id").output
+    for _ in range(ROUNDS):
+        pair.passive.reboot()
+        pair.settle()
+        assert pair.active is active and active.run("cat /proc/sys/kernel/random/boot_id").output == boot
+        print("reboot of the standby:", pair.verify())
+
+
+def test_last_host_shuts_down_in_order(pair: Pair) -> None:
+    pair.passive.run("systemctl stop pacemaker corosync", TIMEOUT, check=True)
+    known = len(pair.active.console)
+    pair.active.reboot()
+    assert "sysrq: Resetting" not in pair.active.console[known:]
+    pair.passive.run("systemctl start corosync-qdevice pacemaker", TIMEOUT, check=True)
+    pair.settle()
+    pair.verify()
+
+
 def test_stale_copy_is_never_served(pair: Pair) -> None:
     pair.active.run("iptables -A INPUT -p tcp -m multiport --ports 7788 -j DROP", check=True)
     until(pair.active, "grep -q UpToDate/Outdated /proc/drbd")

@@ -11,6 +11,12 @@ use crate::topology::sources::Network;
 const MOUNT_POINT: &str = "/srv/lunkeep";
 const DRBD_PORT: u16 = 7788;
 
+/// A drop-in for pacemaker's unit.
+pub(super) const STOP_ORDER: &str = "[Unit]
+# A host that shuts down alone would otherwise lose the witness's vote first, and reset itself.
+After=corosync-qdevice.service
+";
+
 /// A storage host. The name and the device need no quoting.
 #[derive(Clone, Debug)]
 pub(super) struct Host {
@@ -142,7 +148,7 @@ SBD_TIMEOUT_ACTION=noflush,reboot
         let address = self.address;
         let fencing = self.watchdog * 2;
         // An operation may have to wait for DRBD, and so for the fencing of the other host.
-        let timeout = 60 + self.watchdog * 6;
+        let timeout = 70 + self.watchdog * 6;
         format!(
             r#"# Commands for `crm configure load update`.
 property stonith-enabled=true stonith-watchdog-timeout={fencing} no-quorum-policy=suicide

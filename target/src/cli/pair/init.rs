@@ -11,7 +11,7 @@ use clap::{ArgGroup, Args};
 use data_encoding::HEXLOWER;
 use lunkeep_common::name::IscsiName;
 
-use super::files::{Host, Pair};
+use super::files::{Host, Pair, STOP_ORDER};
 use crate::cli::{Exit, output};
 use crate::settings::paths::folder_of;
 use crate::topology::sources::Network;
@@ -118,6 +118,7 @@ fn write(pair: &Pair<'_>, directory: &Path) -> io::Result<()> {
         ("etc/corosync/corosync.conf", 0o644, pair.corosync().into_bytes()),
         ("etc/default/sbd", 0o644, pair.sbd().into_bytes()),
         ("etc/drbd.d/lunkeep.res", 0o600, drbd.into_bytes()),
+        ("etc/systemd/system/pacemaker.service.d/lunkeep.conf", 0o644, STOP_ORDER.into()),
         ("pacemaker.crm", 0o644, pair.pacemaker().into_bytes()),
         ("target.toml", 0o640, pair.target().into_bytes()),
     ];
