@@ -2,6 +2,7 @@
 
 use std::net::TcpStream;
 
+use lunkeep_common::claim_format::ClaimSupport;
 use lunkeep_tests::process::wait_until;
 use lunkeep_tests::wire::INITIATOR;
 use socket2::{SockFilter, SockRef};
@@ -38,6 +39,14 @@ fn idle_initiator_stays_while_dead_host_loses_its_session() {
     idle.send(&command);
     let first = idle.receive().expect("the idle initiator was cut off");
     assert_eq!(first.opcode(), opcode::SCSI_RESPONSE, "a simple client takes any PDU for its response");
+}
+
+#[test]
+fn frozen_lunkeep_initiator_is_pinged_and_dropped() {
+    let server = serve_impatiently();
+    let mut peer = server.login(1);
+    peer.command_in(0, &[0x12, 1, ClaimSupport::PAGE, 0, 255, 0], 255);
+    assert_eq!(peer.until_closed()[0].opcode(), opcode::NOP_IN);
 }
 
 #[test]

@@ -353,6 +353,17 @@ fn write_flushes_before_logout() {
 }
 
 #[test]
+fn preempt_says_that_tgt_cannot_abort() {
+    if !foreign::available(&["tgtd", "tgtadm"]) {
+        return;
+    }
+    let remote = RemoteDisk::tgt(TargetMode::NoAuth);
+    let state = remote.folder.name("state");
+    let preempt = ["pr", "preempt", "--key=a", "--victim=b", "--type=1", &remote.url, "--state", &state];
+    assert!(lunkeep_tests::programs!().initiator(preempt).expect_failure().contains("--no-abort"));
+}
+
+#[test]
 fn preempt_aborts_outstanding_commands_by_default() {
     let remote = RemoteDisk::ours(TargetMode::NoAuth);
     let Served::Ours(target) = &remote.served else { unreachable!("the target is not ours") };

@@ -104,6 +104,13 @@ const CASES: &[(&str, Expect, Case)] = &[
         |c| c.twice("", "TargetName=iqn.other "),
     ),
     (
+        "unknown-tsih",
+        RefusedUnlikeTgt(
+            "An unknown TSIH ends the login, because the client may expect its old commands to go on.",
+        ),
+        |c| c.login(&[c.first(OPERATIONAL, "").put(14, &[0x7f, 1])]).map(drop),
+    ),
+    (
         "short-write-data-sn",
         RefusedUnlikeTgt("A wrong DataSN fails a write of up to 8 KiB, as `iscsi-test-cu` expects."),
         |c| c.write("", Write { len: 512, data_sn: |_| 27, ..WRITE }),

@@ -91,6 +91,27 @@ fn import_ignores_the_words_after_a_number_with_a_note() {
 }
 
 #[test]
+fn one_port_per_name_is_advised_and_set_through_tgtadm() {
+    let rig = Rig::ours();
+    rig.disk("disk");
+    rig.serve("@disk");
+    let login = |isid| {
+        let mut peer = Peer::login_with(rig.portal, TARGET, isid, &[("InitiatorName", "guest")]).unwrap();
+        assert!(peer.is_ready(1));
+        peer
+    };
+    let write = |isid| login(isid).write_blocks(1, 0, &[7; 512], 512).status;
+    let mut first = login(1);
+    assert_eq!([first.reserve_out(1, 0, 0, 7, 0), first.reserve_out(1, 1, 7, 0, 0)], [0, 0]);
+    first.logout();
+    let is_advised = |_| write(2) == 0x18 && rig.daemon().to_string().contains("--name OnePortPerName");
+    assert!((0..1000).any(is_advised));
+    rig.refused("-m target -o update -t 1 -n OnePortPerName -v perhaps", "perhaps");
+    rig.ok("-m target -o update -t 1 -n OnePortPerName -v Yes");
+    assert_eq!((login(3).reserve_out(1, 0, 0, 7, 0), write(4)), (0, 0));
+}
+
+#[test]
 fn controller_takes_no_backing_store() {
     let rig = Rig::ours();
     rig.disk("disk");

@@ -219,11 +219,16 @@ impl Action {
         })
     }
 
-    /// Adds advice to a REGISTER conflict, which means that `--old-key` does not match the current key (SPC-4
+    /// Adds advice to an unsupported PREEMPT AND ABORT, and to a REGISTER conflict. That means that `--old-key` does not match the current key (SPC-4
     /// §5.13.7). An unregistered initiator's key is zero.
     fn explain(&self, error: Error) -> Failure {
         let conflict = matches!(&error, Error::Command { error, .. } if error.is_conflict());
+        let is_lacking = matches!(&error, Error::Command { error, .. } if error.is_not_supported());
         let (refusal, failure) = (error.to_string(), Failure::from(error));
+        if is_lacking && matches!(self.command(), Some(PersistentReserveOut::PreemptAndAbort(..))) {
+            let advice = "the target lacks it, as tgt does; with --no-abort, the victim's running writes may still land";
+            return Failure { message: format!("{refusal}: {advice}"), ..failure };
+        }
         let Self::Register(Register { ignore: false, old_key, .. }) = self else { return failure };
         if !conflict {
             return failure;

@@ -24,10 +24,13 @@ pub(super) fn explain_conflict(session: &SessionHandle, unit: &Unit) {
         session.is_conflict_explained.store(true, Ordering::Relaxed);
         let cause =
             "reservation conflict: this initiator registered under another ISID, and must register again";
+        let step = match session.view.now().is_tgtd() {
+            true => "tgtadm --mode target --op update --tid TID --name OnePortPerName --value Yes".into(),
+            false => format!("ctl access --target {} one-port-per-name on", shell(target.name.as_str())),
+        };
         let advice = match session.initiator == session.login {
             true => format!(
-                ". If its ISID changes at each login, as QEMU's does, first set one_port_per_name: ctl access --target {} one-port-per-name on",
-                shell(target.name.as_str())
+                ". If its ISID changes at each login, as QEMU's does, first set one_port_per_name: {step}"
             ),
             false => String::new(),
         };

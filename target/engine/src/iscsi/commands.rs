@@ -2,9 +2,11 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
+use lunkeep_common::claim_format::ClaimSupport;
 use lunkeep_common::scsi::{Lun, Status};
 
 use super::advice;
@@ -114,9 +116,13 @@ fn admit_to_swapped(session: &SessionHandle, unit: &Unit, request: &ScsiRequest)
     let is_admitted = is_admitted || is_read_only;
     if !is_admitted && let Some(left_out) = unit.failures.admit(Instant::now()) {
         let (lun, initiator) = (unit.health.label(), &session.initiator);
+        let step = match scan {
+            Scan::Stale => "log it out and in again",
+            _ => "restart it, or make it send INQUIRY or READ CAPACITY first",
+        };
         tracing::warn!(
             %lun, %initiator, left_out,
-            "refusing I/O: the initiator knows another disk under this number; log it out and in again"
+            "refusing I/O: the initiator knows another disk under this number; {step}"
         );
     }
     is_admitted
@@ -169,6 +175,9 @@ fn begin_report_luns(session: &Arc<SessionHandle>, request: &ScsiRequest, task: 
 }
 
 pub(super) fn command<'a>(session: &SessionHandle, request: &'a ScsiRequest, luns: &'a [Lun]) -> Command<'a> {
+    if let [INQUIRY, 1, ClaimSupport::PAGE, ..] = request.cdb[..] {
+        session.answers_pings.store(true, Ordering::Relaxed);
+    }
     Command {
         nexus: session.nexus,
         task: TaskId(request.task.0),

@@ -293,7 +293,11 @@ impl Connection {
             () = yield_now(), if next == Next::Yield || has_events || more && out.is_empty() => {}
             () = &mut *timer => {
                 wire.framer.relax();
-                session.lock().handle_timeout(cid, Instant::now())?;
+                let mut machine = session.lock();
+                if session.answers_pings.load(Ordering::Relaxed) {
+                    machine.ping_when_idle();
+                }
+                machine.handle_timeout(cid, Instant::now())?;
             }
         }
         Ok(ControlFlow::Continue(()))

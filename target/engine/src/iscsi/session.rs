@@ -87,6 +87,8 @@ pub(crate) struct SessionHandle {
     pub(crate) has_left: AtomicBool,
     /// Whether the log has explained its reservation conflicts.
     pub(super) is_conflict_explained: AtomicBool,
+    /// Whether it has asked how claims are supported, as only Lunkeep's initiator does, which always answers pings.
+    pub(super) answers_pings: AtomicBool,
     pub(super) follower: Follower,
     /// A discovery session's slot in the bounded set of such sessions, released on drop.
     _place: Option<LoginSlot>,
@@ -189,6 +191,7 @@ impl SessionHandle {
             is_evicted: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
             is_conflict_explained: AtomicBool::new(false),
+            answers_pings: AtomicBool::new(false),
             follower: Follower::default(),
             _place: new.place,
         }

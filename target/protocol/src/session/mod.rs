@@ -405,6 +405,11 @@ impl Session {
         Some(overdue.map_or(timeout, |overdue| overdue.min(timeout)))
     }
 
+    /// Pings idle connections too from now on, so that a frozen program loses its session.
+    pub const fn ping_when_idle(&mut self) {
+        self.offer.pings_idle = true;
+    }
+
     /// Pings a silent connection with NOP-In if the target waits for it. Above error recovery level 0, also
     /// requests overdue data again.
     ///

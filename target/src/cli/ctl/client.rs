@@ -34,7 +34,7 @@ pub(in crate::cli) enum Failure {
     #[error("{0}")]
     Usage(String),
     /// No server is listening.
-    #[error("cannot connect to the server at {}: {source}. Check that it is running; `serve` prints its control socket at startup", path.display())]
+    #[error("cannot connect to the server at {}: {source}. Check that it is running here, and not on the other host of a pair; `serve` prints its control socket at startup", path.display())]
     Unreachable { path: PathBuf, source: io::Error },
     /// The socket belongs to another user.
     #[error(

@@ -6,6 +6,7 @@ use super::api::Api;
 use super::error::Result;
 use crate::import::login::LoginKeys;
 use crate::import::tgt::parameters::{login_key, login_object};
+use crate::import::tgt::table::{self, Kind};
 
 /// How an iSCSI parameter maps to the control API. The string is the field name in the API's `login` object,
 /// except for `Fixed`, where it is the only supported value.
@@ -40,8 +41,14 @@ const KEYS: &[(&str, Key)] = &[
     ("MaxQueueCmd", Key::Fixed("128")),
 ];
 
-/// Sets an iSCSI parameter of `target`. It applies to future logins. Returns the note if it is only a hint.
+/// Sets an iSCSI parameter of `target`. A login key applies to future logins. Returns the note if it is only a hint.
 pub(super) fn update(api: &Api, target: &str, name: &str, text: &str) -> Result<Option<String>> {
+    if name.eq_ignore_ascii_case("OnePortPerName") {
+        table::check(Kind::Target, name, text)?;
+        let is_on = text.eq_ignore_ascii_case("Yes");
+        api.post("/v1/access", &json!({ "target": target, "one_port_per_name": is_on }))?;
+        return Ok(None);
+    }
     let mut keys = LoginKeys::new();
     let note = login_key(&mut keys, name, text)?;
     if !keys.is_empty() {

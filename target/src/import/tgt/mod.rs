@@ -195,6 +195,9 @@ impl Reader<'_> {
             match key.as_str() {
                 "state" if value == "ready" => {}
                 "state" => self.report.problem(place, "a target that is not ready cannot be imported"),
+                "OnePortPerName" => {
+                    self.report.problem(place, "remove it, and set one_port_per_name in the result")
+                }
                 _ if table::rows(Kind::Target, key).any(|entry| entry.names.contains(&&**key)) => {
                     take(self.report, place, parameters::login_key(&mut target.login, key, value));
                 }

@@ -123,6 +123,7 @@ pub const TABLE: &[Entry] = table! {
         ["MaxOutstandingR2T" "MaxConnections"] ["1..65535"] Implemented("A value above Lunkeep's limit is a hint");
         ["ErrorRecoveryLevel"] ["0..2"] YES;
         ["Strict"] ["Yes" "No"] Implemented("Not in tgt: refuses the [deviations](deviations.md) that are otherwise logged");
+        ["OnePortPerName"] ["Yes" "No"] Implemented("Not in tgt: a [QEMU guest](../operating/qemu.md#keep-a-reservation) keeps its reservation");
         ["DefaultTime2Wait" "DefaultTime2Retain"] ["0..3600"] YES;
         ["DataPDUInOrder" "DataSequenceInOrder"] ["Yes"] YES;
         ["DataPDUInOrder" "DataSequenceInOrder"] ["No"] Hint("data is always in order");

@@ -68,7 +68,7 @@ pub enum SettingError {
     #[error("a target has at most {max} LUNs", max = u32::from(Lun::NUMBER_MAX) + 1)]
     TooManyLuns,
 
-    #[error("cannot read the secret file {}: {source}", path.display())]
+    #[error("cannot read the secret file {}: {source}{}", path.display(), owner_advice(source))]
     SecretFile { path: PathBuf, source: io::Error },
     #[error("the environment variable {0} is not set")]
     NoVariable(String),
@@ -152,5 +152,18 @@ impl SettingError {
 impl From<SettingError> for String {
     fn from(error: SettingError) -> Self {
         error.to_string()
+    }
+}
+
+/// The user who named the file is often root, while the server is not.
+fn owner_advice(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => {
+            format!(
+                "; user {}, who runs the server, must be able to read it",
+                rustix::process::geteuid().as_raw()
+            )
+        }
+        _ => String::new(),
     }
 }

@@ -175,8 +175,8 @@ pub struct Limits {
     pub error_recovery_level: Option<At<u32>>,
     /// Time to complete a login. Values: seconds. Default: 15.
     pub login_timeout: Option<At<u32>>,
-    /// Silence before the target probes an initiator: with a ping if it waits for data or an acknowledgement,
-    /// and otherwise with TCP keepalives, which an idle program need not answer.
+    /// Silence before the target probes an initiator: with a ping if it waits for an answer or the initiator is
+    /// Lunkeep's, and otherwise with TCP keepalives, which an idle program need not answer.
     /// Values: seconds. Default: 30; gateways 2.
     pub ping_interval: Option<At<u32>>,
     /// Time to answer the probe before the connection is closed. Above error recovery level 0, a ping is tried
