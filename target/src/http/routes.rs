@@ -14,7 +14,7 @@ use crate::manager::snapshots::model as snapshots;
 use crate::manager::state::Manager;
 use crate::manager::{
     clones, connections, convert, delete, group, health, io, listing, lost_writes, model, relocate, restore,
-    save, users,
+    save, users, users_query,
 };
 use crate::volume::backup::model as backup;
 
@@ -176,7 +176,7 @@ pub(crate) static ROUTES: &[Route] = &[
         "Eject the medium of a removable LUN"),
     route!(POST "/v1/luns/insert" insert_medium(model::InsertMedium) -> model::LunChanged,
         "Insert a medium into a removable LUN"),
-    route!(GET "/v1/users" users(users::UsersQuery) -> users::Users,
+    route!(GET "/v1/users" users(users_query::UsersQuery) -> users::Users,
         "List the targets and hosts that a change to a LUN, or a revert, would affect"),
     route!(GET "/v1/snapshots" snapshots(snapshots::SnapshotsQuery) -> snapshots::TargetSnapshots,
         "List snapshots, with the progress of merges"),

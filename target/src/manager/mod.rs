@@ -52,4 +52,5 @@ pub(crate) mod trace;
 
 mod update;
 pub(crate) mod users;
+pub(crate) mod users_query;
 mod views;

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -12,20 +11,6 @@ use super::refusal::ApiError;
 use super::state::Manager;
 use crate::image::Disk as _;
 use crate::server::ChangeError;
-use crate::tasks;
-
-/// Which disks to look at: give `lun`, or else `snapshot`.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct UsersQuery {
-    /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
-    pub(crate) lun: Option<String>,
-    /// The LUNs of `target` that have this snapshot.
-    pub(crate) snapshot: Option<String>,
-    /// The target of `snapshot`; optional if there is only one.
-    pub(crate) target: Option<String>,
-}
 
 /// Who has access to some disks.
 #[derive(Serialize, Deserialize)]
@@ -67,18 +52,6 @@ pub(crate) struct UsedLun {
 }
 
 impl Manager {
-    pub(crate) async fn users(self: Arc<Self>, request: UsersQuery) -> Result<Users, ApiError> {
-        let disks = match request {
-            UsersQuery { lun: Some(lun), snapshot: None, target: None } => vec![self.inventory.named(&lun)?],
-            UsersQuery { lun: None, snapshot: Some(name), target } => {
-                let (manager, target) = (self.clone(), self.inventory.target(target.as_deref())?);
-                tasks::spawn_blocking(move || manager.luns_with_snapshot(target, &name)).await?
-            }
-            _ => return Err(ApiError::malformed("specify either `lun`, or `snapshot` and its `target`")),
-        };
-        Ok(self.users_of(&disks))
-    }
-
     /// Fails unless `disks` and their users are those that the client has seen. The caller has locked `disks`.
     pub(super) fn refuse_unseen(&self, disks: &[Named], fingerprint: Option<&str>) -> Result<(), ApiError> {
         if fingerprint.is_some_and(|seen| seen != self.users_of(disks).fingerprint) {
@@ -89,7 +62,7 @@ impl Manager {
         Ok(())
     }
 
-    fn users_of(&self, disks: &[Named]) -> Users {
+    pub(super) fn users_of(&self, disks: &[Named]) -> Users {
         let units = BTreeSet::from_iter(disks.iter().map(|named| named.lun.naa));
         let exports = self.inventory.luns().into_iter().filter(|(_, lun)| units.contains(&lun.naa));
         let exports = Vec::from_iter(exports.map(|(address, _)| address));

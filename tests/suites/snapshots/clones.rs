@@ -162,7 +162,7 @@ fn ctl_and_reload_can_create_clones() {
         assert!(error.contains(reason) && !Path::new(&new).exists(), "{error}");
     }
     assert!(
-        PROGRAMS.ctl_refused(&target, &["lun", "add", &golden]).contains("in use"),
+        PROGRAMS.ctl_refused(&target, &["lun", "add", &golden]).contains("parent"),
         "clones depend on it"
     );
     target.stop();

@@ -53,7 +53,7 @@ fn overwritten_image_is_another_disk_for_its_initiators() {
     configure(&folder, "a.vdi", false);
     PROGRAMS.ctl_refused(&target, &["reload"]);
     PROGRAMS.ctl(&target, &["--temporary", "lun", "remove", "0"]);
-    let add = ["--temporary", "lun", "add", &folder.name("a.vdi,ro"), "--number", "0", "--force"];
+    let add = ["--temporary", "lun", "add", &folder.name("a.vdi"), "--number", "0", "--force"];
     assert!(PROGRAMS.ctl_refused(&target, &add[..6]).contains("another disk"));
     PROGRAMS.ctl(&target, &add);
 }

@@ -76,13 +76,11 @@ fn conflict_with_an_earlier_login_names_the_setting() {
 #[test]
 fn lost_writes_are_still_reported_to_each_login() {
     let folder = Folder::new();
-    folder.write(
-        "lab.toml",
-        format!("faults = true\n{}", config("one_port_per_name = true"))
-            .replace("size = '1M'", "size = '1M', volatile_cache = '1M'"),
-    );
+    folder.write("lab.toml", config("one_port_per_name = true").replace(".raw", ".vhdx"));
     let served = start(folder, &[]);
+    served.ctl("snapshot create empty");
     assert_eq!(write_status(&mut ready(&served, A, 2)), GOOD);
-    served.ctl("fault power-cycle");
+    served.target.wait_for_log("session ended");
+    served.ctl("snapshot revert empty");
     assert_eq!(write(&mut ready(&served, A, 3), 0), Some((4, 0x0c, 0)));
 }
