@@ -168,6 +168,8 @@ const CALLS: &str = "\
 -m target -o update -t 17 -n nop_count -v 0
 + -m target -o update -t 17 -n Strict -v Yes
 + -m target -o update -t 17 -n Strict -v No
++ -m target -o update -t 17 -n OnePortPerName -v Yes
++ -m target -o update -t 17 -n OnePortPerName -v No
 -m target -o update -t 17 -n nothing -v 0
 -m target -o show -t 1
 ? digest
