@@ -7,7 +7,7 @@ const CHANGED: &str = "have changed";
 
 fn open_dialog(browser: &mut Browser, number: u16, control: &str) {
     let row = format!("[data-lun$='/{number}']");
-    browser.value(&format!("document.querySelector({}).open = true", json!(row)));
+    browser.wait(&format!("document.querySelector({}).open = true", json!(row)));
     browser.click(&format!("{row} [data-control={control}]"));
     browser.wait("!document.getElementById('confirm').disabled");
 }
