@@ -42,6 +42,8 @@ fn preempted_session_is_marked_until_it_registers_again() {
     // The detail is still open after the refresh.
     browser.wait_for_text(&row(0), "key 0x000000000000000b, holder");
     let holder = ask(&served, "/v1/status")["targets"][0]["luns"][0]["holder"].clone();
+    // The status may be one round older than the reservations, which are fetched beside it.
+    browser.wait(&format!("document.querySelector('[data-holder]').dataset.holder == {holder}"));
     assert_eq!(browser.each("[data-holder]", "dataset.holder"), json!([holder, "", ""]));
     check_layout(&mut browser, "fenced", DESKTOP);
 
