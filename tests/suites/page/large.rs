@@ -10,8 +10,9 @@ fn screens(browser: &mut Browser) -> u64 {
 #[test]
 pub(crate) fn large_lab_is_short_and_puts_its_problems_first() {
     let name = |target: usize| format!("iqn.2026-11.org.example:lab{target:02}");
+    // Large disks would be a problem on a host with little free space.
     let targets = (0..20).map(|target| {
-        let lun = |number| format!("{{ path = \"vm{target}-{number}.vhd\", size = \"1G\" }},");
+        let lun = |number| format!("{{ path = \"vm{target}-{number}.vhd\", size = \"4M\" }},");
         super::target(&name(target), &String::from_iter((0..10).map(lun)))
     });
     let Some((served, mut browser)) = start_with(&String::from_iter(targets)) else { return };

@@ -37,7 +37,7 @@ const PHONE: (u32, u32) = (390, 844);
 
 const LUNS: &str = r#"
   { path = "quorum.vhdx", size = "1G" },
-  { path = "data.vhdx", size = "200G" },
+  { path = "data.vhdx", size = "2G" },
   { path = "tools.raw", size = "4M", read_only = true },"#;
 
 thread_local! {
