@@ -94,7 +94,7 @@ pub enum ChangeError {
         number: u16,
         /// The initiators.
         initiators: Vec<IscsiName>,
-        /// The same initiators, by the node names that they have told, or else by their iSCSI names.
+        /// The same initiators, by the node name in their InitiatorAlias, or else by their iSCSI names.
         nodes: Vec<String>,
     },
     /// Draining timed out. The LUN is already hidden from all sessions, but its image is still in use.
@@ -291,16 +291,8 @@ impl ServerHandle {
         let added = topology.targets.get(target).and_then(|target| target.units.get(&lun.number));
         added.into_iter().for_each(gateway::join);
         for session in self.sessions_of(target) {
-            let Some(port) = &session.target else { continue };
-            let nexus = topology.nexus(&session.initiator, port);
             if let Ok(target) = topology.target(target) {
-                session.view.change(
-                    session.nexus,
-                    &nexus,
-                    session.login.isid,
-                    &session.grant().clone(),
-                    &target.units,
-                );
+                settings::update_view(&topology, &session, target);
             }
         }
         tracing::info!(%target, lun = lun.number, "LUN added");
@@ -344,19 +336,11 @@ impl ServerHandle {
                 unit.captures.end("was removed");
             }
             for session in &sessions {
-                let Some(port) = &session.target else { continue };
-                let nexus = topology.nexus(&session.initiator, port);
                 if let Ok(target) = topology.target(target) {
                     // Re-evaluate the session's access, so that a session whose access was revoked does not
                     // see the next LUN added under this number.
                     settings::readmit(session, target);
-                    session.view.change(
-                        session.nexus,
-                        &nexus,
-                        session.login.isid,
-                        &session.grant().clone(),
-                        &target.units,
-                    );
+                    settings::update_view(&topology, session, target);
                 }
             }
             // If this was the unit's last export, check the sessions of all targets. A target that removed

@@ -1,4 +1,4 @@
-//! Tells the target's operators that this node holds a LUN only to forward another node's I/O.
+//! Reports to the target that this node holds a LUN only to forward another node's I/O.
 //!
 //! In SCSI such a claim looks like a takeover. So the node keeps an idle session meanwhile, whose InitiatorAlias
 //! names the owner. Forwarding never depends on that session, and waits only briefly for it.

@@ -142,11 +142,7 @@ impl ServerHandle {
     /// Gives a session the LUNs and write access that the target's rules grant it. Returns false, and changes
     /// nothing, if that takes a new login.
     fn regrant(&self, topology: &Topology, session: &Arc<SessionHandle>, target: &Target) -> bool {
-        let (Some(port), Some(new)) =
-            (&session.target, granted(session, target, SessionHandle::has_users_of))
-        else {
-            return false;
-        };
+        let Some(new) = granted(session, target, SessionHandle::has_users_of) else { return false };
         let (seen, units) = (session.view.now(), new.view(&target.units));
         if !seen.can_become(&units) {
             return false;
@@ -166,13 +162,7 @@ impl ServerHandle {
                 Some(_) => {}
             }
         }
-        session.view.change(
-            session.nexus,
-            &topology.nexus(&session.initiator, port),
-            session.login.isid,
-            &new,
-            &target.units,
-        );
+        update_view(topology, session, target);
         for (unit, interrupted) in lost {
             let Ok(interrupted) = interrupted else { continue };
             drain(session, leave(self.shared.clone(), unit, vec![session.clone()], interrupted));
@@ -209,6 +199,14 @@ impl Excluded {
     pub const fn count(&self) -> usize {
         self.sessions.len()
     }
+}
+
+/// Shows a session the LUNs of `target` that its grant allows.
+pub(super) fn update_view(topology: &Topology, session: &SessionHandle, target: &Target) {
+    let Some(port) = &session.target else { return };
+    let nexus = topology.nexus(&session.initiator, port);
+    let grant = session.grant().clone();
+    session.view.change(session.nexus, &nexus, session.login.isid, &grant, &target.units);
 }
 
 /// Runs `writes` in the background, so that every later change of the access rules waits for it too.

@@ -26,7 +26,7 @@ pub(super) struct Check {
     writers: Arc<Writers>,
     /// The writers that were not logged in when the check was prepared.
     absent: BTreeSet<IscsiName>,
-    /// The node names that the others have told.
+    /// The node names in the InitiatorAlias of the others.
     nodes: BTreeMap<IscsiName, String>,
 }
 
@@ -62,8 +62,8 @@ impl ServerHandle {
                 let Some(port) = &session.target else { continue };
                 let initiator = &session.initiator;
                 absent.remove(&initiator.name);
-                let told = self.shared.events.ports.alias(initiator, port);
-                nodes.extend(told.map(|name| (initiator.name.clone(), name.node)));
+                let alias = self.shared.events.ports.alias(initiator, port);
+                nodes.extend(alias.map(|name| (initiator.name.clone(), name.node)));
             }
         }
         Check { target: target.clone(), number, writers: unit.writers.clone(), absent, nodes }
