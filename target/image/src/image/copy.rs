@@ -1,7 +1,11 @@
-//! Copies one disk to another, skipping zeros.
+//! Copies one disk to another, skipping zeros. Threads read ahead, which spreads the decoding of a compressed
+//! image over the processors. The caller's thread writes, in ascending order.
 
+use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::ops::{ControlFlow, Range};
+use std::sync::mpsc;
+use std::thread::{self, Scope};
 
 use super::{BlockStatus, Disk, DiskError};
 
@@ -9,6 +13,10 @@ use super::{BlockStatus, Disk, DiskError};
 const STEP: u64 = 1 << 20;
 /// Granularity of zero detection: the usual file system block size.
 const PIECE: usize = 4096;
+/// Threads that read or decode. More would only wait for the one that writes.
+const THREADS_MAX: u8 = 8;
+/// Steps that each thread reads ahead.
+const AHEAD: usize = 2;
 
 /// Why a copy did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -46,34 +54,66 @@ pub fn copy_with(
     write: &mut Sink<'_>,
     progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
 ) -> Result<(), CopyError> {
-    let size = from.geometry().size;
-    let mut buf = vec![0; usize::try_from(STEP).unwrap_or(0)];
-    let mut at = 0;
-    while at < size {
-        let (status, len) = from.block_status(at, size - at).map_err(CopyError::Read)?;
-        let end = at + len;
-        if status == BlockStatus::Deallocated {
-            at = end;
-        }
-        while at < end {
-            let step = STEP.min(end - at);
-            let part = buf.get_mut(..usize::try_from(step).unwrap_or(0)).unwrap_or_default();
-            from.read_at(part, at).map_err(CopyError::Read)?;
-            for run in data_runs(part) {
-                let offset = at + u64::try_from(run.start).unwrap_or(0);
-                let bytes = part.get(run).unwrap_or_default();
-                write(offset, bytes).map_err(CopyError::Write)?;
-            }
-            at += step;
-            if progress(at).is_break() {
+    thread::scope(|scope| {
+        let readers: Vec<_> = (0..threads()).map(|_| Reader::start(scope, from)).collect::<Result<_, _>>()?;
+        let mut turns = readers.iter().cycle();
+        let (mut pending, mut spare) = (VecDeque::new(), Vec::new());
+        let size = from.geometry().size;
+        // The rest of the current run of data, which no reader has been asked for yet.
+        let mut run = 0..0;
+        loop {
+            if progress(pending.front().map_or(run.start, |(at, _)| *at)).is_break() {
                 return Err(CopyError::Stopped);
             }
+            if run.is_empty() && run.end < size {
+                let (status, len) = from.block_status(run.end, size - run.end).map_err(CopyError::Read)?;
+                let end = run.end + len;
+                run = if status == BlockStatus::Deallocated { end..end } else { run.end..end };
+            } else if !run.is_empty()
+                && pending.len() < readers.len() * AHEAD
+                && let Some(reader) = turns.next()
+            {
+                let step = STEP.min(run.end - run.start);
+                let mut buf: Vec<u8> = spare.pop().unwrap_or_default();
+                buf.resize(usize::try_from(step).unwrap_or(0), 0);
+                // A reader ends early only by a panic, which the scope passes on.
+                drop(reader.requests.send((run.start, buf)));
+                pending.push_back((run.start, reader));
+                run.start += step;
+            } else if let Some((at, reader)) = pending.pop_front() {
+                let buf = reader.replies.recv().map_err(|_| CopyError::Stopped)?.map_err(CopyError::Read)?;
+                for data in data_runs(&buf) {
+                    write(at + data.start as u64, &buf[data]).map_err(CopyError::Write)?;
+                }
+                spare.push(buf);
+            } else {
+                return Ok(());
+            }
         }
-        if progress(at).is_break() {
-            return Err(CopyError::Stopped);
-        }
+    })
+}
+
+/// The number of threads that read or decode a source.
+pub(super) fn threads() -> u8 {
+    let processors = thread::available_parallelism().map_or(1, usize::from);
+    u8::try_from(processors).unwrap_or(u8::MAX).min(THREADS_MAX)
+}
+
+/// A thread that fills buffers from the given offsets, in order. It ends when this is dropped.
+struct Reader {
+    requests: mpsc::Sender<(u64, Vec<u8>)>,
+    replies: mpsc::Receiver<Result<Vec<u8>, DiskError>>,
+}
+
+impl Reader {
+    fn start<'a>(scope: &'a Scope<'a, '_>, from: &'a dyn Disk) -> Result<Self, CopyError> {
+        let (requests, requested) = mpsc::channel();
+        let (reply, replies) = mpsc::channel();
+        let read = |(at, mut buf): (u64, Vec<u8>)| from.read_at(&mut buf, at).map(|()| buf);
+        let work = move || drop(requested.into_iter().map(read).try_for_each(|read| reply.send(read)));
+        let started = thread::Builder::new().name("read-ahead".into()).spawn_scoped(scope, work);
+        started.map(|_| Self { requests, replies }).map_err(|error| CopyError::Read(DiskError::Read(error)))
     }
-    Ok(())
 }
 
 /// Returns the non-zero ranges of `bytes`, at a granularity of 4096 bytes.
@@ -99,7 +139,7 @@ mod tests {
 
     use super::*;
     use crate::image::raw::open_with_blocks;
-    use crate::image::{Access, MemoryFile};
+    use crate::image::{Access, BlockFile as _, MemoryFile};
 
     fn raw(len: u64) -> (Arc<MemoryFile>, Arc<dyn Disk>) {
         let file = Arc::new(MemoryFile::with_len(len));
@@ -129,6 +169,23 @@ mod tests {
         };
         assert!(read(&*from) == read(&*to));
         assert_eq!(to_file.allocated(), 4 * 4096);
+    }
+
+    #[test]
+    fn steps_are_written_in_order_until_one_cannot_be_read() {
+        let (file, from) = raw(40 * STEP);
+        for step in 0..40 {
+            from.write_at(&[IoSlice::new(&vec![step; 1 << 20])], u64::from(step) * STEP).unwrap();
+        }
+        let mut written = Vec::new();
+        let mut write = |at, bytes: &[u8]| {
+            written.push((at / STEP, u64::from(bytes[0])));
+            // No reader is this far ahead yet.
+            file.set_len(30 * STEP).map_err(DiskError::Write)
+        };
+        let result = copy_with(&*from, &mut write, &mut |_| ControlFlow::Continue(()));
+        assert!(matches!(result, Err(CopyError::Read(_))), "{result:?}");
+        assert!(written.iter().copied().eq((1..30).map(|step| (step, step))), "{written:?}");
     }
 
     #[test]

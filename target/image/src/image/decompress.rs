@@ -5,11 +5,12 @@ use std::io::{self, BufRead, BufReader, Chain, Cursor, Read};
 
 use bzip2::bufread::BzDecoder;
 use flate2::bufread::GzDecoder;
-use lzma_rust2::XzReader;
-use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
-use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
+use liblzma::stream::{self as xz, Action, MtStreamBuilder, Status};
+use zstd_safe::zstd_sys::ZSTD_ErrorCode as ZstdError;
+use zstd_safe::{DCtx, DParameter, ErrorCode, InBuffer, OutBuffer};
 
 use crate::image::content::Container;
+use crate::image::copy;
 use crate::limits::{DECOMPRESSION_WINDOW_MAX, TRAILER_LEN_MAX};
 
 /// Returns a reader that decompresses `input`. An OVA is an uncompressed archive, so its data passes through
@@ -19,12 +20,8 @@ pub fn reader<'a>(container: Container, input: BufReader<Box<dyn Read + 'a>>) ->
         Container::Gzip | Container::Bzip2 => {
             Box::new(Members { container, current: Some(Member::new(container, Vec::new(), input)) })
         }
-        Container::Xz => Box::new(Xz(XzReader::new_mem_limit(input, true, DECOMPRESSION_WINDOW_MAX >> 10))),
-        Container::Zstd => {
-            let mut decoder = FrameDecoder::new();
-            decoder.set_max_window_size(DECOMPRESSION_WINDOW_MAX.into());
-            Box::new(ZstdFrames { input, decoder, decoded: None })
-        }
+        Container::Xz => Box::new(XzStreams { input, decoder: None }),
+        Container::Zstd => Box::new(ZstdFrames { input, decoder: DCtx::create(), is_in_frame: false }),
         Container::Ova => Box::new(input),
     }
 }
@@ -37,15 +34,66 @@ fn window_too_large() -> io::Error {
     unsupported(format!("its window needs more than {} MiB of memory", DECOMPRESSION_WINDOW_MAX >> 20))
 }
 
-struct Xz<R: Read>(XzReader<R>);
+/// A reader for xz files, which decodes blocks in parallel as far as they fit into the memory for a window.
+/// The bindings offer that for only one stream.
+struct XzStreams<R> {
+    input: R,
+    /// `None` between streams.
+    decoder: Option<xz::Stream>,
+}
 
-impl<R: Read> Read for Xz<R> {
+impl<R: BufRead> XzStreams<R> {
+    /// Skips stream padding (.xz file format §2.2), and returns a decoder if anything follows.
+    fn next(&mut self) -> io::Result<Option<xz::Stream>> {
+        let mut padding = 0_u64;
+        while let zeros @ 1.. = self.input.fill_buf()?.iter().take_while(|byte| **byte == 0).count() {
+            self.input.consume(zeros);
+            padding += zeros as u64;
+        }
+        if !padding.is_multiple_of(4) {
+            return Err(io::Error::other("its padding is not a multiple of four bytes"));
+        }
+        if self.input.fill_buf()?.is_empty() {
+            return Ok(None);
+        }
+        let memory = DECOMPRESSION_WINDOW_MAX.into();
+        let mut builder = MtStreamBuilder::new();
+        builder.threads(copy::threads().into()).memlimit_threading(memory).memlimit_stop(memory);
+        Ok(Some(builder.decoder()?))
+    }
+}
+
+impl<R: BufRead> Read for XzStreams<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let explain = |error: io::Error| match error.kind() {
-            io::ErrorKind::OutOfMemory => window_too_large(),
-            _ => error,
-        };
-        self.0.read(buf).map_err(explain)
+        loop {
+            if self.decoder.is_none() {
+                self.decoder = self.next()?;
+            }
+            let Some(decoder) = self.decoder.as_mut().filter(|_| !buf.is_empty()) else { return Ok(0) };
+            let input = self.input.fill_buf()?;
+            let (read, written) = (decoder.total_in(), decoder.total_out());
+            let action = if input.is_empty() { Action::Finish } else { Action::Run };
+            let status = decoder.process(input, buf, action).map_err(|error| match error {
+                xz::Error::MemLimit => window_too_large(),
+                error => error.into(),
+            })?;
+            let distance = |from, to| usize::try_from(to - from).unwrap_or(usize::MAX);
+            // The library skips a check that it does not know. Byte 7 of a stream has its type (§2.1.1.2).
+            if read <= 7 && input.get(distance(read, 7)).is_some_and(|check| ![0, 1, 4, 10].contains(check)) {
+                return Err(io::Error::other("a stream has an unknown type of checksum"));
+            }
+            self.input.consume(distance(read, decoder.total_in()));
+            let len = distance(written, decoder.total_out());
+            match status {
+                Status::StreamEnd => self.decoder = None,
+                // This is `LZMA_BUF_ERROR`: the decoder cannot go on without more input.
+                Status::MemNeeded => return Err(io::ErrorKind::UnexpectedEof.into()),
+                _ => {}
+            }
+            if len > 0 {
+                return Ok(len);
+            }
+        }
     }
 }
 
@@ -130,71 +178,45 @@ impl<R: BufRead> Read for Members<R> {
     }
 }
 
-/// A reader for multi-frame zstd files. ruzstd decodes only one frame, and leaves skippable frames and all
-/// verification to its caller.
+/// A reader for zstd files with any number of frames, including skippable ones.
 struct ZstdFrames<R> {
     input: R,
-    decoder: FrameDecoder,
-    /// The bytes that the current frame has yielded; `None` between frames.
-    decoded: Option<u64>,
+    decoder: DCtx<'static>,
+    is_in_frame: bool,
 }
 
-impl<R: BufRead> ZstdFrames<R> {
-    fn begin_frame(&mut self) -> io::Result<()> {
-        match self.decoder.reset(&mut self.input) {
-            Ok(()) => self.decoded = Some(0),
-            Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
-                length, ..
-            })) => {
-                if io::copy(&mut (&mut self.input).take(length.into()), &mut io::sink())? < length.into() {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-            }
-            Err(FrameDecoderError::WindowSizeTooBig { .. }) => return Err(window_too_large()),
-            Err(FrameDecoderError::DictNotProvided { dict_id }) => {
-                return Err(unsupported(format!(
-                    "it needs the dictionary {dict_id}, which zstd takes with -D"
-                )));
-            }
-            Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::BadMagicNumber(_))) => {
-                return Err(io::Error::other("other data follows a frame"));
-            }
-            Err(error) => return Err(io::Error::other(error)),
-        }
-        Ok(())
-    }
-
-    fn end_frame(&mut self, decoded: u64) -> io::Result<()> {
-        self.decoded = None;
-        let (checksum, size) = (self.decoder.get_checksum_from_data(), self.decoder.content_size());
-        if checksum.is_some() && checksum != self.decoder.get_calculated_checksum() {
-            return Err(io::Error::other("a frame has a wrong checksum"));
-        }
-        // The size is 0 if the frame does not state it.
-        if size != 0 && size != decoded {
-            return Err(io::Error::other(format!("a frame has {decoded} bytes instead of {size}")));
-        }
-        Ok(())
+fn zstd_error(code: ErrorCode) -> io::Error {
+    let is = |kind| zstd_safe::is_error_kind(code, kind);
+    if is(ZstdError::ZSTD_error_frameParameter_windowTooLarge) {
+        window_too_large()
+    } else if is(ZstdError::ZSTD_error_dictionary_wrong) {
+        unsupported("it needs a dictionary, which zstd takes with -D".into())
+    } else {
+        io::Error::other(zstd_safe::get_error_name(code))
     }
 }
 
 impl<R: BufRead> Read for ZstdFrames<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        loop {
-            match self.decoded {
-                None if self.input.fill_buf()?.is_empty() => return Ok(0),
-                None => self.begin_frame()?,
-                Some(decoded) if self.decoder.can_collect() > 0 => {
-                    let len = self.decoder.read(buf)?;
-                    self.decoded = Some(decoded + len as u64);
-                    return Ok(len);
+        let mut output = OutBuffer::around(buf);
+        while output.pos() == 0 && output.capacity() > 0 {
+            let mut input = InBuffer::around(self.input.fill_buf()?);
+            let has_ended = input.src.is_empty();
+            if !self.is_in_frame {
+                if has_ended {
+                    break;
                 }
-                Some(decoded) if self.decoder.is_finished() => self.end_frame(decoded)?,
-                Some(_) => {
-                    let block = BlockDecodingStrategy::UptoBlocks(1);
-                    self.decoder.decode_blocks(&mut self.input, block).map_err(io::Error::other)?;
-                }
+                let limit = DParameter::WindowLogMax(DECOMPRESSION_WINDOW_MAX.ilog2());
+                self.decoder.set_parameter(limit).map_err(zstd_error)?;
+            }
+            self.is_in_frame =
+                self.decoder.decompress_stream(&mut output, &mut input).map_err(zstd_error)? > 0;
+            let len = input.pos();
+            self.input.consume(len);
+            if has_ended && self.is_in_frame && output.pos() == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
+        Ok(output.pos())
     }
 }
