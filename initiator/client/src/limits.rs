@@ -157,6 +157,10 @@ pub const NBD_REQUESTS_MAX: u32 = 128;
 /// Bytes in flight per NBD client, including unread replies: two maximum-size requests.
 pub const NBD_BYTES_MAX: u32 = 2 * NBD_TRANSFER_LEN_MAX;
 
+/// The send buffer that is requested for each NBD client.
+#[cfg(feature = "nbd")]
+pub(crate) const NBD_SEND_BUFFER_LEN: usize = 1024 * 1024;
+
 /// NBD clients per socket. Multi-connection clients use 4 to 16.
 pub const NBD_CLIENTS_MAX: usize = 32;
 

@@ -185,8 +185,10 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Bench(_) => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
+    // An export and its session pass each batch back and forth, which costs a wake-up between threads.
+    let exports = matches!(command, Command::Attach(_) | Command::Claim(_) | Command::Lock(_));
     let runtime = builder
-        .worker_threads(2)
+        .worker_threads(if exports { 1 } else { 2 })
         .enable_all()
         .build()
         .map_err(|error| Failure::local(format!("cannot start: {error}")))?;

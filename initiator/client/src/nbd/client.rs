@@ -14,8 +14,8 @@ use tokio::io::{
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
-use super::connection::ConnectionError;
 use super::errno;
+use super::transmission::ConnectionError;
 use super::wire::client::{Export, Handshake, Step};
 use super::wire::{Command, REPLY_LEN, Request, command, read_simple_reply};
 use crate::block::{Answer, BlockDevice, Cause, Event, Geometry, Io, IoError, Outcome};

@@ -3,7 +3,9 @@
 //! ```text
 //! socket         binds the path with mode 0600, one server at a time
 //! server         accepts a bounded number of clients, and shuts down cleanly
-//! connection     one client: handshake, then concurrent requests
+//! connection     one client: handshake, then transmission
+//! transmission   receives requests and sends replies, in batches
+//! job            checks and executes a request
 //! fail_stop      fails all requests once the device has lost writes
 //! failed_writes  the writes that failed and were not repeated
 //! client         NBD client, for a device that another node serves
@@ -36,6 +38,7 @@ mod errno;
 mod export;
 mod fail_stop;
 mod failed_writes;
+mod job;
 #[cfg(feature = "node")]
 #[doc(hidden)]
 pub mod local;
@@ -44,13 +47,15 @@ mod server;
 mod socket;
 #[cfg(test)]
 mod tests;
+mod transmission;
 mod zeroing;
 
 use lunkeep_common::nbd_wire as wire;
 
 pub use client::Remote;
-pub use connection::{ConnectionError, serve_connection};
+pub use connection::serve_connection;
 pub use export::{Export, ExportError};
 pub use failed_writes::FailedWrite;
 pub use server::Server;
 pub use socket::{Socket, SocketError};
+pub use transmission::ConnectionError;

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use socket2::SockRef;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
@@ -15,7 +16,7 @@ use super::fail_stop::FailStop;
 use super::failed_writes::FailedWrite;
 use super::socket::Socket;
 use super::zeroing;
-use crate::limits::NBD_CLIENTS_MAX;
+use crate::limits::{NBD_CLIENTS_MAX, NBD_SEND_BUFFER_LEN};
 use crate::tasks;
 
 /// An NBD server with one or more exports.
@@ -148,6 +149,8 @@ fn start_client(
 
 async fn serve(stream: UnixStream, exports: &[Export], end: CancellationToken) {
     debug!("an NBD client connected");
+    // With the default of 208 KiB, a long reply wakes both ends several times. The kernel may grant less.
+    drop(SockRef::from(&stream).set_send_buffer_size(NBD_SEND_BUFFER_LEN));
     match serve_one_of(stream, exports, &end).await {
         Ok(()) => debug!("an NBD client disconnected"),
         Err(error) => info!(%error, "an NBD client connection failed"),

@@ -1,4 +1,5 @@
-//! Busy polling: a session that has sent its only command polls its sockets briefly before it sleeps.
+//! Busy polling: a session that has sent its only command polls its sockets briefly before it sleeps. So does
+//! an NBD export that has sent its only reply.
 //!
 //! A nearby target answers from its cache in less time than a sleeping thread needs to wake. Three rules keep
 //! the cost low:
@@ -15,7 +16,7 @@ use crate::limits::{BUSY_POLL_SKIPS_MAX, BUSY_POLL_TIME};
 
 /// The polling state of one session.
 #[derive(Debug, Default)]
-pub(super) struct BusyPoll {
+pub(crate) struct BusyPoll {
     /// Polls still to skip.
     skips: u32,
     /// Polls to skip after the last miss, or 0 after a hit.
@@ -24,14 +25,14 @@ pub(super) struct BusyPoll {
 
 impl BusyPoll {
     /// Whether to poll for the command that is being sent. Call it once for each.
-    pub(super) const fn is_due(&mut self) -> bool {
+    pub(crate) const fn is_due(&mut self) -> bool {
         let is_due = self.skips == 0;
         self.skips = self.skips.saturating_sub(1);
         is_due
     }
 
     /// Repeats `attempt` until it returns a value, or for [`BUSY_POLL_TIME`]. Cancel-safe.
-    pub(super) async fn run<T>(&mut self, attempt: impl FnMut() -> Option<T>) -> Option<T> {
+    pub(crate) async fn run<T>(&mut self, attempt: impl FnMut() -> Option<T>) -> Option<T> {
         self.run_for(BUSY_POLL_TIME, attempt).await
     }
 

@@ -48,3 +48,5 @@ pub use error::{Error, LostCause};
 pub use handle::{LunHandle, Session, SessionInfo};
 pub use initiator::{Dialed, Initiator};
 pub(crate) use pending::{Pending, close_and_drain, yield_to_callers};
+#[cfg(feature = "nbd")]
+pub(crate) use {busy_poll::BusyPoll, pending::is_single_threaded};

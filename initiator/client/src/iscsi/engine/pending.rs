@@ -4,7 +4,7 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 /// Closes and drains the channel of a task that is exiting. Dropping the receiver is not enough: a message
@@ -14,10 +14,10 @@ pub(crate) async fn close_and_drain<T>(asked: &mut mpsc::Receiver<T>) {
     while asked.recv().await.is_some() {}
 }
 
-/// Whether the runtime has only one thread. Otherwise a task that yields may wake an idle thread, which costs
-/// more than a whole command.
-pub(super) fn is_single_threaded() -> bool {
-    Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread)
+/// Whether the runtime runs its tasks on one thread. Otherwise a task that yields may wake an idle thread,
+/// which costs more than a whole command.
+pub(crate) fn is_single_threaded() -> bool {
+    Handle::try_current().is_ok_and(|runtime| runtime.metrics().num_workers() == 1)
 }
 
 /// Yields to the callers whose requests have just completed. They usually submit their next requests

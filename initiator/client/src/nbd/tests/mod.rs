@@ -1,5 +1,6 @@
 //! Tests the server with a byte-level client over an in-memory pipe.
 
+mod batches;
 mod handshake;
 mod hostile;
 mod requests;
