@@ -2,9 +2,11 @@
 //!
 //! QEMU opens any file or URL that an image refers to, and reads the missing end of a truncated file as
 //! zeros. This module therefore lists the referenced files, for the caller to resolve and lock, and checks
-//! file lengths. It reads only metadata.
+//! file lengths. Apart from `stream_vmdk`, it reads only metadata.
 
 mod clusters;
+#[cfg(feature = "decompress")]
+pub mod stream_vmdk;
 mod vdi;
 mod vmdk;
 
@@ -207,6 +209,8 @@ pub struct Layout {
     pub id: Option<u32>,
     /// The size of a qcow2 image's clusters, or of its subclusters if it has them.
     pub cluster: Option<u32>,
+    /// Set for a qcow2 image without subclusters.
+    pub tables: Option<qcow2::Tables>,
     /// The allocated clusters. Filled only for a writable qcow2 image without subclusters.
     pub allocated: AllocatedClusters,
     /// Whether this is a qcow2 image with no data of its own and no internal snapshots.

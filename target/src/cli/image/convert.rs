@@ -11,7 +11,7 @@ use serde_json::json;
 use super::super::output;
 use super::dependents::ChildrenArgs;
 use super::error::{Error, Result, at, other};
-use super::open::SourceArgs;
+use super::open::{Destination, SourceArgs};
 use super::{NewImageArgs, OutputArgs, bytes, must_not_exist, rbd, work};
 use crate::backend::file::host_file::mark;
 use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
@@ -19,7 +19,9 @@ use crate::backend::file::{HostEnvironment, HostFile};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
 use crate::image::copy::{CopyError, Sink, copy_with};
-use crate::image::{Access, BlockFile, Disk, DiskFormat, Environment, Format, Geometry, OpenErrorKind};
+use crate::image::{
+    Access, BlockFile, CreateOptions, Disk, DiskFormat, Environment, Format, Geometry, OpenErrorKind,
+};
 use crate::settings::paths::real_name;
 use crate::store::lun_folder::transfer::{copy_to, would_lift_fences};
 use crate::store::lun_folder::{Keep, StoredState, beside};
@@ -82,7 +84,7 @@ fn unfenced_by_ceph(path: &Path, direction: &'static str) -> Error {
 }
 
 impl Input {
-    fn open(args: &ConvertArgs, scratch: Option<&Path>, stop: &AtomicBool) -> Result<Self> {
+    fn open(args: &ConvertArgs, to: Option<Destination<'_>>, stop: &AtomicBool) -> Result<Self> {
         let from = &args.input;
         if let Some(name) = rbd::name_of(from)? {
             rbd::refuse_flags(&name, &[("--input-format", args.input_format.is_some())])?;
@@ -99,7 +101,7 @@ impl Input {
             });
         }
         refuse_deleted(from)?;
-        let source = args.source.read(from, (args.input_format, "-f "), scratch, stop)?;
+        let source = args.source.read(from, (args.input_format, "-f "), to, stop)?;
         if let Some(format) = source.format.builtin() {
             refuse_partly_merged(format, &(source.file.clone() as _)).map_err(at(from.display()))?;
         }
@@ -199,7 +201,10 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
     if file_at(to).is_ok_and(|output| leads_to(&args.input, output)) {
         return Err(Error::OntoItself(to.clone()));
     }
-    let input = Input::open(args, Some(folder_of(&place)), stop)?;
+    let folder = folder_of(&place);
+    let has_defaults = args.new.options(0) == CreateOptions::dynamic(0);
+    let input =
+        Input::open(args, Some(Destination { folder, format: has_defaults.then_some(format) }), stop)?;
     if to.exists() && input.state.as_ref().is_some_and(|state| would_lift_fences(state, &real_name(to))) {
         return Err(Error::OtherReservations { from: args.input.clone(), to: to.clone() });
     }
@@ -219,22 +224,26 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
         (Existing::Keep, None)
     };
     let geometry = input.geometry;
-    let new = NewFile::beside(&place)?;
-    let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+    let options = args.new.options_of_copy(format, geometry);
+    let unpacked = input.file.as_ref().and_then(|source| source.as_copy(format, &options, &place));
+    let is_filled = unpacked.is_some();
+    let new = unpacked.map_or_else(|| NewFile::beside(&place), Ok)?;
     if replaced.is_some() && input.file.is_some() {
         new.restrict_to(&args.input).map_err(at(to.display()))?;
     }
-    let options = args.new.options_of_copy(format, geometry);
-    format.create(&*new.file(), &options, &*environment).map_err(at(to.display()))?;
-    let file: Arc<dyn BlockFile> = new.file();
-    let target = format.open(file, Access::ReadWrite, &environment).map_err(at(to.display()))?;
-    let mut space = input.file.as_ref().map_or_else(Space::default, |source| source.space(folder_of(&place)));
-    input.copy(args, stop, &mut |offset, data| {
-        space.take(data.len())?;
-        target.write_at(&[IoSlice::new(data)], offset)
-    })?;
-    target.close().map_err(at(to.display()))?;
-    drop(target);
+    if !is_filled {
+        let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
+        format.create(&*new.file(), &options, &*environment).map_err(at(to.display()))?;
+        let file: Arc<dyn BlockFile> = new.file();
+        let target = format.open(file, Access::ReadWrite, &environment).map_err(at(to.display()))?;
+        let space = input.file.as_ref().map_or_else(Space::default, |source| source.space(folder));
+        let mut space = space.writing_back(&new.file());
+        input.copy(args, stop, &mut |offset, data| {
+            space.take(data.len())?;
+            target.write_at(&[IoSlice::new(data)], offset)
+        })?;
+        target.close().map_err(at(to.display()))?;
+    }
     work::unless_stopped(stop, to)?;
     // The state comes first, so that the image never exists without its fences.
     let name = real_name(&place);

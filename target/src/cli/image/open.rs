@@ -66,14 +66,22 @@ pub(super) struct SourceArgs {
     max_unpacked: Option<u64>,
 }
 
+/// The file to which an image is going to be copied.
+#[derive(Clone, Copy)]
+pub(super) struct Destination<'a> {
+    pub(super) folder: &'a Path,
+    /// Its format, if it has that format's default options.
+    pub(super) format: Option<Format>,
+}
+
 impl SourceArgs {
     /// Opens an image of any readable format. `option` names the flag that sets `format`. A compressed file
-    /// or archive is unpacked in `scratch`, by default in `$TMPDIR` or `/var/tmp`.
+    /// or archive is unpacked in the directory of its `copy`, or else in `$TMPDIR` or `/var/tmp`.
     pub(super) fn read(
         &self,
         path: &Path,
         (format, option): (Option<DiskFormat>, &'static str),
-        scratch: Option<&Path>,
+        copy: Option<Destination<'_>>,
         stop: &AtomicBool,
     ) -> Result<Source> {
         refuse_rbd(path)?;
@@ -86,11 +94,12 @@ impl SourceArgs {
             format_option: option,
             raw_block: raw::USUAL_BLOCK,
             parents: &ParentFolders::new(&self.parents.parent_dir)?,
-            scratch: scratch.unwrap_or(&temporary),
+            scratch: copy.map_or(&temporary, |copy| copy.folder),
             unpacked_max: self.max_unpacked.unwrap_or(UNPACKED_LEN_DEFAULT),
             size_option: "--max-unpacked",
         };
-        let source = work::with_activities(stop, |progress| request.open(progress))?;
+        let format = copy.and_then(|copy| copy.format);
+        let source = work::with_activities(stop, |progress| request.open_for(format, progress))?;
         if let DiskFormat::Builtin(format) = source.format {
             if source.containers.is_empty() {
                 note_unflushed(&source.file, format);

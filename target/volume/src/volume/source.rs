@@ -8,6 +8,8 @@
 mod ova;
 mod space;
 #[cfg(feature = "cli")]
+mod unnamed;
+#[cfg(feature = "cli")]
 mod unpack;
 
 use std::io;
@@ -28,8 +30,8 @@ use crate::backend::nbd;
 use crate::backend::qemu::Chain;
 use crate::image::content::{self, Container, Detection};
 use crate::image::{
-    Access, BlockFile as _, Disk, DiskFormat, Format, Geometry, Lineage, OpenError, OpenErrorKind,
-    QemuFormat, advice, padded_file, qcow2, raw, vmdk,
+    Access, BlockFile, Disk, DiskFormat, Format, Geometry, Lineage, OpenError, OpenErrorKind, QemuFormat,
+    advice, padded_file, qcow2, raw, vmdk,
 };
 use crate::limits::CONTAINERS_MAX;
 
@@ -57,6 +59,9 @@ pub struct Source {
     pub containers: Vec<Container>,
     /// The files' lengths and modification times, to detect that the source changed during a copy.
     pub stamps: Stamps,
+    /// See [`Named::copy`].
+    #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the program unpacks"))]
+    copy: Option<Format>,
 }
 
 impl Source {
@@ -104,7 +109,11 @@ pub struct Request<'a> {
 /// A file, and the name from which its format is detected.
 struct Named {
     file: Arc<HostFile>,
+    /// What detection reads: `file`, or the first and last bytes of the raw disk in it.
+    content: Arc<dyn BlockFile>,
     name: PathBuf,
+    /// The format in which `file` stores a raw disk that was unpacked for a copy.
+    copy: Option<Format>,
 }
 
 /// Why a container was not unpacked.
@@ -144,17 +153,23 @@ impl Request<'_> {
     pub(crate) fn is_packed(&self) -> Result<bool, VolumeError> {
         let (outer, found) = self.outermost()?;
         let Some(container) = found.container() else { return Ok(false) };
-        self.preview(container, &outer).map(|()| true).map_err(at(self.path))
+        self.preview(container, &outer).map(|_| true).map_err(at(self.path))
     }
 
     fn outermost(&self) -> Result<(Named, Detection), VolumeError> {
         let file = Arc::new(HostFile::open(self.path, Access::ReadOnly)?);
         let found = formats::detect(&file, self.format).map_err(at(self.path))?;
-        Ok((Named { file, name: found.path.clone() }, found))
+        Ok((Named { content: file.clone(), file, name: found.path.clone(), copy: None }, found))
     }
 
     /// Unpacks and opens the image. The error names the file.
     pub fn open(&self, report: Report<'_>) -> Result<Source, VolumeError> {
+        self.open_for(None, report)
+    }
+
+    /// Like [`Self::open`], for a copy in `scratch` with the default options of the format `copy`. If possible,
+    /// a raw disk is unpacked in that format, for `Source::as_copy`.
+    pub fn open_for(&self, copy: Option<Format>, report: Report<'_>) -> Result<Source, VolumeError> {
         let path = self.path;
         let (mut current, mut found) = self.outermost()?;
         // Look up the parents of a compressed image as if it had been decompressed in place.
@@ -169,26 +184,28 @@ impl Request<'_> {
                 lineage = Lineage::none();
             }
             let stamps = Stamps::of([&*current.file]);
-            let inner = self.unpack(container, &current, report);
+            let inner = self.unpack(container, &current, copy, report);
             stamps.check().map_err(at(path))?;
             current = inner.map_err(at(path))?;
             containers.push(container);
-            let inner = Detection::of(&*current.file, &current.name, self.format, None).map_err(at(path))?;
-            found = formats::accept_standalone(inner, current.file.clone());
+            let inner =
+                Detection::of(&*current.content, &current.name, self.format, None).map_err(at(path))?;
+            found = formats::accept_standalone(inner, current.content.clone());
         }
         let format = self.identify(&found, !containers.is_empty()).map_err(at(path))?;
-        let file = current.file;
-        let disk = self.disk((&file, format), &lineage, &containers).map_err(at(path))?;
+        let Named { file, copy, .. } = current;
+        let stored = copy.filter(|_| format == Format::Raw).map_or(format, DiskFormat::Builtin);
+        let disk = self.disk((&file, stored), &lineage, &containers).map_err(at(path))?;
         if format == Format::Qcow2 {
             qcow2::check_complete(&*file, &lineage).map_err(at(path))?;
         }
         if format.known() == Some(Format::Qcow2) {
             check_chain(&self.parents.files.chain(&file, disk.chain_depth()))?;
         }
-        // A block device may be copied while it is mounted.
-        let own = Some(file.clone()).filter(|file| !file.is_device());
+        // A block device may be copied while it is mounted, and no other process has an unpacked file.
+        let own = Some(file.clone()).filter(|file| !file.is_device() && containers.is_empty());
         let stamps = Stamps::of(self.parents.files.dependencies(outermost).into_iter().chain(own));
-        Ok(Source { disk, format, file, lineage, containers, stamps })
+        Ok(Source { disk, format, file, lineage, containers, stamps, copy })
     }
 
     /// The format that was `found`, or an error with advice for the source of a copy.
@@ -245,6 +262,10 @@ impl Request<'_> {
                 Ok(format.open_in(file.clone(), Access::ReadOnly, &environment(), lineage)?)
             }
             DiskFormat::Qemu(QemuFormat::Vmdk) => {
+                #[cfg(feature = "cli")]
+                if let Some(disk) = crate::image::qemu::stream_vmdk::open(file.clone())? {
+                    return Ok(disk);
+                }
                 vmdk::open(&**file, lineage)?.map_or_else(|| through_qemu(QemuFormat::Vmdk), Ok)
             }
             DiskFormat::Qemu(format) => through_qemu(format),
@@ -272,12 +293,18 @@ impl Request<'_> {
     }
 
     #[cfg(not(feature = "cli"))]
-    fn preview(&self, container: Container, _: &Named) -> Result<(), UnpackError> {
+    fn preview(&self, container: Container, _: &Named) -> Result<bool, UnpackError> {
         Err(UnpackError::Read { container, source: io::ErrorKind::Unsupported.into() })
     }
 
     #[cfg(not(feature = "cli"))]
-    fn unpack(&self, container: Container, _: &Named, _: Report<'_>) -> Result<Named, UnpackError> {
+    fn unpack(
+        &self,
+        container: Container,
+        _: &Named,
+        _: Option<Format>,
+        _: Report<'_>,
+    ) -> Result<Named, UnpackError> {
         Err(UnpackError::Read { container, source: io::ErrorKind::Unsupported.into() })
     }
 }

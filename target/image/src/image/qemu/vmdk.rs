@@ -4,8 +4,8 @@
 //! missed. The header of a sparse file is little-endian, with positions and lengths in sectors:
 //!
 //! ```text
-//! 0 "KDMV"   4 version   12 capacity   20 grain size   28 descriptor offset   36 descriptor length
-//! 44 entries per grain table   56 grain directory offset   77 compression
+//! 0 "KDMV"   4 version   8 flags   12 capacity   20 grain size   28 descriptor offset   36 descriptor length
+//! 44 entries per grain table   56 grain directory offset   64 first grain's offset   77 compression
 //! ```
 
 use std::io;
@@ -17,10 +17,10 @@ use crate::image::{Access, BlockFile, OpenError, OpenErrorKind};
 const VMDK: QemuFormat = QemuFormat::Vmdk;
 const SPARSE_SIGNATURE: &[u8] = b"KDMV";
 const ESXI_SIGNATURE: &[u8] = b"COWD";
-const SECTOR: u64 = 512;
+pub(super) const SECTOR: u64 = 512;
 /// This grain directory offset marks a stream-optimized image whose real header is in the second-to-last
 /// sector.
-const DIRECTORY_AT_END: u64 = u64::MAX;
+pub(super) const DIRECTORY_AT_END: u64 = u64::MAX;
 const NO_PARENT: u32 = u32::MAX;
 
 /// Maximum descriptor length in bytes. QEMU reads no more than this.
@@ -192,8 +192,8 @@ pub(super) fn layout(file: &dyn BlockFile, access: Access) -> Result<Layout, Ope
     })
 }
 
-/// Checks that a sparse file has all its grains, and returns its capacity in sectors.
-fn check_sparse(file: &dyn BlockFile, access: Access) -> Result<u64, OpenError> {
+/// The header of a sparse file, or the footer that replaces it.
+pub(super) fn sparse_header(file: &dyn BlockFile) -> Result<Vec<u8>, OpenError> {
     let mut header = read(VMDK, file, 0, SECTOR)?;
     // Refuse a capacity of zero, which would make QEMU open the extents named in the embedded descriptor.
     if !header.starts_with(SPARSE_SIGNATURE) || le64(&header, 12) == 0 {
@@ -206,6 +206,12 @@ fn check_sparse(file: &dyn BlockFile, access: Access) -> Result<u64, OpenError> 
             return Err(damaged("the stream has no footer: it was truncated, or not copied completely"));
         }
     }
+    Ok(header)
+}
+
+/// Checks that a sparse file has all its grains, and returns its capacity in sectors.
+fn check_sparse(file: &dyn BlockFile, access: Access) -> Result<u64, OpenError> {
+    let header = sparse_header(file)?;
     let (capacity, grain, per_table) = (le64(&header, 12), le64(&header, 20), u64::from(le32(&header, 44)));
     let is_compressed = header[77] != 0;
     if !(1..=1 << 21).contains(&grain) || !(1..=512).contains(&per_table) {

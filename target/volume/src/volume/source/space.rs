@@ -1,4 +1,5 @@
-//! Keeps the expansion of a compressed image from filling a file system, on which LUNs may be served.
+//! Keeps the expansion of a compressed image from filling a file system, on which LUNs may be served, and a
+//! copy from filling the page cache.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,7 +7,9 @@ use std::path::{Path, PathBuf};
 use lunkeep_common::config::size;
 use rustix::fs::statvfs;
 
+use crate::backend::file::HostFile;
 use crate::image::DiskError;
+use crate::volume::writeback::Writeback;
 
 /// Bytes to leave free. On a small file system the reserve is its size divided by `RESERVE_DIVISOR`.
 const RESERVE: u64 = 256 << 20;
@@ -16,16 +19,23 @@ const RESERVE_DIVISOR: u64 = 32;
 const STEP: u64 = 1 << 20;
 
 /// Refuses writes that would use up a file system's reserve. The default value allows every write.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Space {
     folder: Option<PathBuf>,
     /// Bytes that may be written before the free space is checked again.
     allowed: u64,
+    writeback: Writeback,
 }
 
 impl Space {
     pub(crate) fn of(folder: &Path) -> Self {
-        Self { folder: Some(folder.into()), allowed: 0 }
+        Self { folder: Some(folder.into()), ..Self::default() }
+    }
+
+    /// Also writes `file` back as it is filled, which leaves little for the final sync.
+    #[must_use]
+    pub fn writing_back(self, file: &HostFile) -> Self {
+        Self { writeback: Writeback::start(file), ..self }
     }
 
     /// Call before writing `bytes` to a disk.
@@ -39,6 +49,7 @@ impl Space {
             self.allowed = self.spare(bytes)?.min(STEP).max(bytes);
         }
         self.allowed -= bytes;
+        self.writeback.wrote(bytes);
         Ok(())
     }
 

@@ -1,23 +1,23 @@
-//! Unpacks a container into a sparse file that has no name, so that no failure or kill leaves it behind.
+//! Unpacks a container into a file without a name. A thread decodes while the caller's thread writes.
 
 use std::cell::Cell;
 use std::io::{self, BufReader, Read};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
-use std::sync::Arc;
+use std::sync::mpsc;
+use std::thread;
 
 use lunkeep_common::config::size;
 use lunkeep_common::disk_format::Kind;
 
-use super::{Named, Progress, Report, Request, Space, UnpackError, ova};
-use crate::backend::file::HostFile;
+use super::unnamed::{PROVISIONAL_SIZE, Unnamed};
+use super::{Named, Progress, Report, Request, UnpackError, ova};
 use crate::image::content::{self, Container, Detection};
-use crate::image::copy::data_runs;
-use crate::image::decompress;
-use crate::image::{Access, BlockFile, MemoryFile};
+use crate::image::{BlockFile, Format, MemoryFile, decompress};
 
 /// Bytes that are read and written at a time. A multiple of the block size, so that holes are aligned.
 const CHUNK: usize = 1 << 20;
+/// Chunks that are being decoded, waiting or being written.
+const CHUNKS: usize = 4;
 
 /// Reads a file from `at`, which it advances, up to `end`.
 pub(super) struct Section<'a> {
@@ -57,21 +57,34 @@ pub(super) fn stream(
     (activity, report): (&'static str, Report<'_>),
     sink: &mut dyn FnMut(&[u8]) -> Result<(), UnpackError>,
 ) -> Result<(), UnpackError> {
-    let at = Cell::new(range.start);
-    let input: Box<dyn Read> = Box::new(Section { file, at: &at, end: range.end });
-    let input = BufReader::with_capacity(CHUNK / 8, input);
-    let (mut input, mut chunk) = (decompress::reader(container, input), vec![0; CHUNK]);
-    loop {
-        let len = fill(&mut input, &mut chunk).map_err(|source| UnpackError::Read { container, source })?;
-        sink(&chunk[..len])?;
-        let (done, total) = (at.get() - range.start, range.end - range.start);
-        if report(Progress { activity, done, total }).is_break() {
-            return Err(UnpackError::Interrupted);
+    let failed = |source| UnpackError::Read { container, source };
+    thread::scope(|scope| {
+        let (recycler, spent) = mpsc::channel();
+        let (sender, decoded) = mpsc::channel();
+        let Range { start, end } = range;
+        let decode = move || {
+            let at = Cell::new(start);
+            let input: Box<dyn Read> = Box::new(Section { file, at: &at, end });
+            let mut input = decompress::reader(container, BufReader::with_capacity(CHUNK / 8, input));
+            for mut chunk in std::iter::repeat_with(|| vec![0; CHUNK]).take(CHUNKS).chain(spent) {
+                let filled = fill(&mut input, &mut chunk);
+                let is_full = matches!(filled, Ok(CHUNK));
+                if sender.send(filled.map(|len| (chunk, len, at.get() - start))).is_err() || !is_full {
+                    break;
+                }
+            }
+        };
+        thread::Builder::new().name("unpack".into()).spawn_scoped(scope, decode).map_err(failed)?;
+        for next in decoded {
+            let (chunk, len, done) = next.map_err(failed)?;
+            sink(&chunk[..len])?;
+            if report(Progress { activity, done, total: end - start }).is_break() {
+                return Err(UnpackError::Interrupted);
+            }
+            drop(recycler.send(chunk));
         }
-        if len < CHUNK {
-            return Ok(());
-        }
-    }
+        Ok(())
+    })
 }
 
 impl Request<'_> {
@@ -86,68 +99,68 @@ impl Request<'_> {
         }
     }
 
-    /// Checks for the errors that can be found without unpacking all of `outer`.
-    pub(super) fn preview(&self, container: Container, outer: &Named) -> Result<(), UnpackError> {
+    /// Checks for the errors that can be found without unpacking all of `outer`. Returns whether it holds a raw
+    /// disk, unless its last sector contradicts that.
+    pub(super) fn preview(&self, container: Container, outer: &Named) -> Result<bool, UnpackError> {
         if container == Container::Ova {
-            return ova::Appliance::read(&*outer.file, self.path).map(drop);
+            return ova::Appliance::read(&*outer.file, self.path).map(|_| false);
         }
         let failed = |source| UnpackError::Read { container, source };
         let input = Section { file: &*outer.file, at: &Cell::new(0), end: outer.file.len().map_err(failed)? };
         let mut head = [0; 512];
-        fill(&mut decompress::reader(container, BufReader::new(Box::new(input))), &mut head)
+        let len = fill(&mut decompress::reader(container, BufReader::new(Box::new(input))), &mut head)
             .map_err(|source| self.explain(failed(source)))?;
         // If the file extension implies a raw image, check now that the content agrees: cloud images are
         // often qcow2 files named .img. Skip other extensions, for which the format may depend on a VHD
         // footer that has not been read yet. A tar archive would be refused after unpacking.
         let name = Container::inner(&outer.name);
-        if matches!(Kind::named(&name), Some(Kind::Raw | Kind::Tar)) {
-            let start = MemoryFile::with_len(1 << 20);
-            start.write_all_at(&head, 0).map_err(failed)?;
-            Detection::of(&start, &name, self.format, None)
-                .and_then(|found| self.identify(&found, true))
-                .map_err(|error| UnpackError::Content(error.into()))?;
+        let start = MemoryFile::with_len(1 << 20);
+        start.write_all_at(&head, 0).map_err(failed)?;
+        let found =
+            Detection::of(&start, &name, self.format, None).and_then(|found| self.identify(&found, true));
+        match found {
+            Err(error) if matches!(Kind::named(&name), Some(Kind::Raw | Kind::Tar)) => {
+                Err(UnpackError::Content(error.into()))
+            }
+            found => Ok(len == head.len() && found.is_ok_and(|format| format == Format::Raw)),
         }
-        Ok(())
     }
 
-    /// Unpacks and returns the file inside `outer`.
+    /// Unpacks and returns the file inside `outer`. See [`Self::open_for`] for `copy`.
     pub(super) fn unpack(
         &self,
         container: Container,
         outer: &Named,
+        copy: Option<Format>,
         report: Report<'_>,
     ) -> Result<Named, UnpackError> {
-        let (activity, name, range) = if container == Container::Ova {
+        let (activity, name, range, is_raw) = if container == Container::Ova {
             let appliance = ova::Appliance::read(&*outer.file, self.path)?;
             appliance.verify(&*outer.file, report)?;
-            ("extracting", appliance.disk_name, appliance.disk)
+            ("extracting", appliance.disk_name, appliance.disk, false)
         } else {
-            self.preview(container, outer)?;
+            let is_raw = self.preview(container, outer)?;
             let len = outer.file.len().map_err(|source| UnpackError::Read { container, source })?;
-            ("decompressing", Container::inner(&outer.name), 0..len)
+            ("decompressing", Container::inner(&outer.name), 0..len, is_raw)
         };
-        let failed = |source| UnpackError::Write { folder: self.scratch.into(), source };
-        let file = tempfile::tempfile_in(self.scratch).map_err(failed)?;
-        let (mut space, mut len) = (Space::of(self.scratch), 0);
+        // The size of a VHD's table depends on that of the disk, which is known only at the end.
+        let fits = |format: &Format| {
+            *format == Format::Raw || *format == Format::Vhdx && self.unpacked_max <= PROVISIONAL_SIZE
+        };
+        let failed =
+            |source| UnpackError::Write { folder: self.scratch.into(), source: io::Error::other(source) };
+        let mut file =
+            Unnamed::create(self.scratch, self.path, copy.filter(|it| is_raw && fits(it))).map_err(failed)?;
         stream((container, &*outer.file, range), (activity, report), &mut |chunk| {
-            if chunk.len() as u64 > self.unpacked_max - len {
+            if chunk.len() as u64 > self.unpacked_max - file.len {
                 return Err(UnpackError::TooLarge {
                     limit: size::display(self.unpacked_max),
                     option: self.size_option,
                 });
             }
-            for run in data_runs(chunk) {
-                space.allow(run.len() as u64).map_err(failed)?;
-                file.write_all_at(&chunk[run.clone()], len + run.start as u64).map_err(failed)?;
-            }
-            len += chunk.len() as u64;
-            Ok(())
+            file.append(chunk).map_err(failed)
         })
         .map_err(|error| self.explain(error))?;
-        // Only a sync reports a failed writeback, whose pages would later read as zeros.
-        file.set_len(len).and_then(|()| file.sync_data()).map_err(failed)?;
-        let file =
-            HostFile::locked(file, self.path, Access::ReadOnly).map_err(io::Error::other).map_err(failed)?;
-        Ok(Named { file: Arc::new(file), name })
+        file.finish(&name).map_err(failed)
     }
 }
