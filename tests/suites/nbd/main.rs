@@ -1,5 +1,6 @@
 //! LUNs behind NBD: qcow2, VMDK and VDI images through a supervised `qemu-nbd`, and exports of other servers.
 
+mod cached;
 mod clusters;
 mod exports;
 mod failures;

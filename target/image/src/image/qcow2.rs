@@ -19,6 +19,7 @@
 
 mod layout;
 mod length;
+mod tables;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,6 +29,8 @@ use imago::{DenyImplicitOpenGate, FormatAccess, FormatDriverBuilder};
 
 pub(super) use self::layout::layout;
 use self::length::Tail;
+#[doc(hidden)]
+pub use self::tables::Tables;
 use super::chain::{Backing, FoundParent, parent_error};
 use super::content::Detection;
 use super::imago_disk::{ImagoDisk, SIZE_MAX, guarded};

@@ -64,6 +64,10 @@ struct State {
     /// The value of `changes` after the last request whose effect may exist only in the NBD server's memory.
     last_volatile: u64,
     allocated: AllocatedClusters,
+    /// The requests in flight that [remap](Job::remaps), and the value of `flushed` from which the file has the
+    /// tables of those that have ended.
+    remapping: usize,
+    last_remap: u64,
     /// Whether writes are no longer safe. After a failed sync, a later sync may succeed although data was
     /// lost (fsync(2)).
     is_poisoned: bool,
@@ -96,6 +100,25 @@ impl State {
         self.has_freed = (self.has_freed && !is_barrier) || job.frees_clusters(export);
         self.is_exclusive = is_exclusive;
         self.queued.pop_front()
+    }
+
+    fn begin_remap(&mut self, job: &mut Job, export: &Export) {
+        let is_overwrite =
+            |clusters| matches!(job.action, Action::Write { .. }) && self.allocated.contains(clusters);
+        job.remaps = job.changes_data() && !job.clusters(export).is_some_and(is_overwrite);
+        self.remapping += usize::from(job.remaps);
+    }
+
+    /// Must precede [`Self::count_change`]. If the request is not counted, a flush must cover the next one.
+    fn end_remap(&mut self, job: &Job) {
+        if job.remaps {
+            (self.remapping, self.last_remap) = (self.remapping - 1, self.changes + 1);
+        }
+    }
+
+    fn table_version(&self) -> Option<u64> {
+        (self.remapping == 0 && self.last_remap <= self.flushed && self.end.is_none())
+            .then_some(self.last_remap)
     }
 
     /// Counts a modifying request that has completed without FUA, and records whether the change could be
@@ -159,6 +182,11 @@ impl Connection {
     /// Whether a background flush is due.
     pub(super) fn needs_flush(&self) -> bool {
         self.state.lock().needs_flush()
+    }
+
+    /// A number that changes with the tables of a qcow2 image. `None` unless the file has the same tables as QEMU.
+    pub(super) fn table_version(&self) -> Option<u64> {
+        self.state.lock().table_version()
     }
 
     pub(super) fn is_poisoned(&self) -> bool {
@@ -267,6 +295,7 @@ impl Connection {
                 state.in_flight += 1;
                 let cookie = state.last_cookie;
                 job.encode(cookie, &self.export, out);
+                state.begin_remap(&mut job, &self.export);
                 state.sent.insert(cookie, job);
             }
             if !out.is_empty() || has_waited {
@@ -388,6 +417,7 @@ impl Connection {
             drop(self.server.count_writes(-1));
         }
         let mut state = self.state.lock();
+        state.end_remap(&job);
         let (has_failed, syncs) = (job.error.is_some(), job.syncs(&self.export));
         // After a failed sync, the success of a concurrent sync does not prove that the data is durable.
         let is_void = state.is_poisoned && syncs;
@@ -432,6 +462,16 @@ mod tests {
     use super::*;
 
     const CLUSTER: u32 = 64 << 10;
+    const QCOW2: Export = Export {
+        size: 1 << 30,
+        flags: 0,
+        min_block: 512,
+        preferred_block: 4096,
+        max_payload: 1 << 20,
+        allocation: None,
+        reads_whole: true,
+        cluster: Some(CLUSTER),
+    };
 
     fn write() -> Action {
         Action::Write { data: VecDeque::new(), fua: false, done: Done::Barrier }
@@ -450,16 +490,7 @@ mod tests {
     /// not known to be qcow2.
     #[test]
     fn qcow2_overwrite_does_not_trigger_an_immediate_flush() {
-        let mut export = Export {
-            size: 1 << 30,
-            flags: 0,
-            min_block: 512,
-            preferred_block: 4096,
-            max_payload: 1 << 20,
-            allocation: None,
-            reads_whole: true,
-            cluster: Some(CLUSTER),
-        };
+        let mut export = QCOW2;
         let mut state = State { queued: [Job::new(0, 512, write())].into(), ..State::default() };
         assert_eq!(
             [1, 1, 2].map(|cluster| complete(&mut state, &export, cluster, write())),
@@ -475,5 +506,29 @@ mod tests {
         assert!(state.needs_flush());
         (state.queued, export.cluster) = (waiting, None);
         assert!(complete(&mut state, &export, 1, write()), "another server may cache anything");
+    }
+
+    #[test]
+    fn tables_have_no_version_from_a_remapping_request_until_its_flush() {
+        let mut state = State::default();
+        // The version while the request is in flight, after its reply, and after a flush.
+        let mut versions = |action, succeeds| {
+            let mut job = Job::new(0, CLUSTER.into(), action);
+            job.encode(0, &QCOW2, &mut Vec::new());
+            state.begin_remap(&mut job, &QCOW2);
+            let in_flight = state.table_version();
+            state.end_remap(&job);
+            if succeeds {
+                state.count_change(&job, &QCOW2);
+            }
+            let answered = state.table_version();
+            state.flushed = state.changes;
+            [in_flight, answered, state.table_version()]
+        };
+        assert_eq!(versions(write(), true), [None, None, Some(1)]);
+        assert_eq!(versions(write(), true), [Some(1); 3], "an overwrite");
+        assert_eq!(versions(Action::Trim { done: Done::Barrier }, true), [None, None, Some(3)]);
+        assert_eq!(versions(write(), false), [None; 3]);
+        assert_eq!(versions(write(), true), [None, None, Some(4)]);
     }
 }

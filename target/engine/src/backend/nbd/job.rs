@@ -90,6 +90,8 @@ pub(super) struct Job {
     received: Vec<Range<u64>>,
     /// The first error in the reply, with the server's message.
     pub(super) error: Option<(u32, String)>,
+    /// Whether the current request may change the tables of a qcow2 image.
+    pub(super) remaps: bool,
 }
 
 /// What remains to be done after a request has succeeded.
@@ -101,7 +103,14 @@ pub(super) enum Next {
 
 impl Job {
     pub(super) const fn new(offset: u64, len: u64, action: Action) -> Self {
-        Self { action, range: offset..offset + len, part: offset..offset, received: Vec::new(), error: None }
+        Self {
+            action,
+            range: offset..offset + len,
+            part: offset..offset,
+            received: Vec::new(),
+            error: None,
+            remaps: false,
+        }
     }
 
     pub(super) const fn len(&self) -> u64 {

@@ -3,6 +3,7 @@
 //! Comments quote the sections of `doc/proto.md` of the NetworkBlockDevice project. Not implemented: TLS,
 //! extended headers, and the handshakes before NBD_OPT_GO.
 
+mod cached;
 mod coalescing;
 mod connection;
 mod external;
@@ -22,6 +23,7 @@ use bytes::Bytes;
 use lunkeep_common::nbd_wire::transmission;
 use socket2::Socket;
 
+pub(super) use self::cached::CachedImage;
 use self::connection::Connection;
 use self::external::External;
 use self::handshake::Export;
@@ -116,10 +118,11 @@ pub struct Options {
     pub logical_block: Option<u32>,
 }
 
-/// The backing files and extents used by a server that this process started. They stay locked and monitored
+/// The files used by a server that this process started. Backing files and extents stay locked and monitored
 /// if the server dies.
 #[derive(Default)]
 pub(super) struct Files {
+    pub(super) image: Option<Arc<CachedImage>>,
     pub(super) backing: Vec<Arc<HostFile>>,
     pub(super) extents: Vec<Arc<HostFile>>,
 }
@@ -244,7 +247,11 @@ impl NbdBackend {
         let (done, request) = Request::pending();
         let job = Job::new(offset, len, action(done));
         match job.action {
-            Action::Read { .. } | Action::Status { .. } => self.connection.submit(job),
+            Action::Read { .. } => match &self.files.image {
+                Some(image) => image.submit(&self.connection, offset, job),
+                None => self.connection.submit(job),
+            },
+            Action::Status { .. } => self.connection.submit(job),
             // Complete the flush locally, because a server may reject flushes on a read-only export.
             Action::Flush { .. } if self.geometry.read_only => job.skip(),
             _ if self.geometry.read_only => job.fail_with(DiskError::ReadOnly),

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::backend::file::host_parents::HostParents;
 use crate::backend::file::{HostEnvironment, HostFile, ParentFolders};
 use crate::image::content::Detection;
+use crate::image::qcow2::Tables;
 use crate::image::qemu::{AllocatedClusters, Extent, Layout, Parent};
 use crate::image::{
     Access, BlockFile, DiskFormat, Environment, FileKey, Format, OpenError, OpenErrorKind, QemuFormat,
@@ -27,6 +28,7 @@ pub struct Chain {
     pub(super) extents: Vec<Vec<Arc<HostFile>>>,
     pub(super) size: Option<u64>,
     pub(super) cluster: Option<u32>,
+    pub(super) tables: Option<Tables>,
     pub(super) allocated: AllocatedClusters,
     pub(super) used_len: Option<u64>,
 }
@@ -55,6 +57,7 @@ impl Chain {
             members: vec![(file, DiskFormat::Qemu(format))],
             size: layout.size,
             cluster: layout.cluster,
+            tables: layout.tables,
             allocated: std::mem::take(&mut layout.allocated),
             used_len: layout.used_len,
         };

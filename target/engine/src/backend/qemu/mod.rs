@@ -27,7 +27,7 @@ pub use self::create::create_qcow2;
 use self::process::Process;
 pub use self::process::tasks_needed;
 use super::file::HostFile;
-use super::nbd::{Files, NbdBackend, Options, Server, connect_unix};
+use super::nbd::{CachedImage, Files, NbdBackend, Options, Server, connect_unix};
 use crate::image::{Access, BlockFile as _, Disk, OpenError, OpenErrorKind, QemuFormat};
 use crate::store::runtime;
 use crate::store::unflushed::WriteCache;
@@ -126,7 +126,8 @@ impl Chain {
         export.reads_whole = true;
         export.cluster = self.cluster;
         let backing = self.members.iter().skip(1).map(|(file, _)| file.clone()).collect();
-        let files = Files { backing, extents: self.extents.concat() };
+        let image = self.tables.map(|tables| CachedImage::new(image, tables));
+        let files = Files { image, backing, extents: self.extents.concat() };
         NbdBackend::start(socket, export, options, Box::new(server), files, self.allocated)
     }
 }

@@ -1,7 +1,7 @@
 //! Checks a qcow2 image that QEMU is to open.
 
 use super::length::{COMPRESSED, SUBCLUSTERS_PER_CLUSTER, is_written_in_place};
-use super::{EXTENDED_L2, Header, Tail};
+use super::{EXTENDED_L2, Header, Tables, Tail};
 use crate::image::qemu::{AllocatedClusters, Layout, Parent};
 use crate::image::{Access, BlockFile, Format, OpenError, OpenErrorKind};
 
@@ -31,5 +31,6 @@ pub(in crate::image) fn layout(file: &dyn BlockFile, access: Access) -> Result<L
         header.backing.map(|backing| Parent { name: backing.name, format: backing.format, id: None });
     let parts = if header.features & EXTENDED_L2 == 0 { 1 } else { SUBCLUSTERS_PER_CLUSTER };
     let cluster = u32::try_from(header.cluster_size / parts).ok();
-    Ok(Layout { size: Some(header.size), parent, cluster, allocated, is_empty, ..Layout::default() })
+    let tables = (parts == 1).then_some(Tables { l1: header.l1.0, cluster_size: header.cluster_size });
+    Ok(Layout { size: Some(header.size), parent, cluster, tables, allocated, is_empty, ..Layout::default() })
 }

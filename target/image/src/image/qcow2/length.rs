@@ -7,9 +7,9 @@ use super::{Header, l2_entry_len};
 use crate::image::BlockFile;
 
 /// Bits 9 to 55 of an L1 entry or of a standard L2 entry.
-const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
+pub(super) const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
 /// Entry flag: the cluster is not shared with an internal snapshot.
-const COPIED: u64 = 1 << 63;
+pub(super) const COPIED: u64 = 1 << 63;
 pub(super) const COMPRESSED: u64 = 1 << 62;
 const READS_AS_ZERO: u64 = 1;
 pub(super) const SUBCLUSTERS_PER_CLUSTER: u64 = 32;

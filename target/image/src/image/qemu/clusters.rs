@@ -31,6 +31,13 @@ impl AllocatedClusters {
         is_new
     }
 
+    /// Whether all of `clusters` are in the set.
+    pub fn contains(&self, mut clusters: Range<u64>) -> bool {
+        clusters.all(|cluster| {
+            self.words.get(&(cluster / 64)).is_some_and(|word| word & (1 << (cluster % 64)) != 0)
+        })
+    }
+
     /// Removes `clusters`, and possibly neighbouring clusters too.
     pub fn remove(&mut self, clusters: Range<u64>) {
         self.words.range_mut(clusters.start / 64..clusters.end.div_ceil(64)).for_each(|(_, word)| *word = 0);
@@ -45,6 +52,7 @@ mod tests {
     fn insert_returns_true_if_any_cluster_is_new() {
         let mut set = AllocatedClusters::default();
         assert_eq!([60..70, 63..65, 69..71].map(|range| set.insert(range)), [true, false, true]);
+        assert_eq!([60..71, 59..61, 70..72].map(|range| set.contains(range)), [true, false, false]);
         set.remove(64..65);
         assert_eq!([63..64, 64..65].map(|range| set.insert(range)), [false, true]);
     }
