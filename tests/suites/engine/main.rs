@@ -8,6 +8,7 @@ mod backends;
 mod batches;
 mod connections;
 mod copy;
+mod direct_reads;
 mod endings;
 mod erase;
 mod hung;

@@ -13,16 +13,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::backoff::{Backoff, Skips};
 use super::buffer::Buffer;
+use super::direct_reads::DirectReads;
 use super::flush_queue::FlushQueue;
 use super::pool::Pool;
 use super::request::Completer;
 use super::ring::{self, RingJob};
 use super::uring::Transfer;
-use crate::image::{Access, Disk, DiskError};
+use crate::image::{Access, Disk, DiskError, Extent};
 use crate::reactor::{self, Call};
 
 /// Maximum length of a read or write that may run directly on an event loop.
-const INLINE_MAX: usize = 1 << 20;
+pub(super) const INLINE_MAX: usize = 1 << 20;
 
 /// The longest cached write that runs on the event loop. Longer writes go to a thread, so that the loop can
 /// keep receiving requests.
@@ -36,7 +37,7 @@ const LONG_READ_THREADS: usize = 2;
 
 /// After a cache miss, this many reads go straight to a thread. Trying the cache first would probably miss
 /// again, and would start read-ahead.
-const SKIPS_AFTER_MISS: u32 = 64;
+pub(super) const SKIPS_AFTER_MISS: u32 = 64;
 
 /// A cached write that takes longer than this is assumed to have waited for a device.
 const CACHED_WRITE_TIME: Duration = Duration::from_micros(200);
@@ -51,6 +52,7 @@ pub(super) struct Queues {
     pub(super) flushes: Arc<FlushQueue>,
     pub(super) uses_ring: bool,
     cached_reads: Skips,
+    direct_reads: DirectReads,
     long_reads: Arc<Semaphore>,
     cached_writes: Backoff,
     lone_transfers: Backoff,
@@ -63,6 +65,7 @@ impl Queues {
             pool,
             uses_ring,
             cached_reads: Skips::default(),
+            direct_reads: DirectReads::new(),
             long_reads: Arc::new(Semaphore::new(LONG_READ_THREADS)),
             cached_writes: Backoff::new(CACHED_WRITE_TIME),
             lone_transfers: Backoff::new(reactor::TICK),
@@ -90,6 +93,8 @@ pub(super) struct Job {
     offset: u64,
     len: usize,
     is_direct: bool,
+    /// Whether this is a direct read of an image that uses the page cache.
+    is_redirected: bool,
     op: Op,
 }
 
@@ -103,9 +108,10 @@ impl Job {
     pub(super) fn submit(disk: Arc<dyn Disk>, queues: Arc<Queues>, offset: u64, len: usize, op: Op) {
         let storage = disk.storage();
         queues.pool.set_storage(storage);
-        let is_miss = matches!(op, Op::Read { .. }) && queues.cached_reads.take();
+        let is_miss =
+            matches!(op, Op::Read { .. }) && (queues.cached_reads.take() | queues.direct_reads.expects(len));
         let is_direct = storage.is_direct;
-        let job = Box::new(Self { disk, queues, offset, len, is_direct, op });
+        let job = Box::new(Self { disk, queues, offset, len, is_direct, is_redirected: false, op });
         if len <= INLINE_MAX && !is_miss { reactor::defer(job) } else { job.hand_over() }
     }
 
@@ -201,7 +207,13 @@ impl RingJob for Job {
         self.len
     }
 
-    fn memory(&self, alignment: usize) -> Transfer {
+    fn prepare(&mut self, extent: &mut Extent) -> Transfer {
+        // The backend and each of its jobs have one reference.
+        let depth = Arc::strong_count(&self.queues) - 1;
+        // Only reads use the ring unless the whole image is direct.
+        self.is_redirected =
+            !self.is_direct && self.queues.direct_reads.redirect(extent, self.offset, self.len, depth);
+        let alignment = extent.alignment();
         match &self.op {
             Op::Read { .. } => Transfer::Read(Buffer::aligned(self.len, alignment)),
             Op::Write { data, .. } => Transfer::Write(Buffer::gather(data, alignment)),
@@ -209,7 +221,11 @@ impl RingJob for Job {
     }
 
     /// Completes the request. A successful FUA write instead joins the flush queue, which completes it.
-    fn complete(self: Box<Self>, result: Result<Option<Buffer>, DiskError>) {
+    fn complete(mut self: Box<Self>, result: Result<Option<Buffer>, DiskError>) {
+        // A direct read also fails for an earlier writeback of other blocks (`filemap_check_errors` in Linux).
+        if std::mem::take(&mut self.is_redirected) && result.is_err() {
+            return self.run_on_pool();
+        }
         let Self { disk, queues, op, .. } = *self;
         match op {
             Op::Read { done } => {
@@ -286,7 +302,8 @@ mod tests {
         let read = |len| {
             let (done, request) = Request::pending();
             let (disk, queues, op) = (disk.clone(), queues.clone(), Op::Read { done });
-            Box::new(Job { disk, queues, offset: 0, len, is_direct: false, op }).run(false);
+            Box::new(Job { disk, queues, offset: 0, len, is_direct: false, is_redirected: false, op })
+                .run(false);
             request
         };
         // The second round needs the permits of the first.

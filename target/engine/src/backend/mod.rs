@@ -16,6 +16,7 @@ mod blocking;
 mod buffer;
 #[doc(hidden)]
 pub mod changed_blocks;
+mod direct_reads;
 mod disk;
 #[doc(hidden)]
 pub mod ejected;

@@ -56,8 +56,8 @@ static FAILED: AtomicBool = AtomicBool::new(false);
 pub(super) trait RingJob: Send {
     fn len(&self) -> usize;
 
-    /// The buffer to read into, or the data to write.
-    fn memory(&self, alignment: usize) -> Transfer;
+    /// Returns the buffer to read into, or the data to write. May change the descriptor of `extent`, and block.
+    fn prepare(&mut self, extent: &mut Extent) -> Transfer;
 
     /// Completes the job. For a successful read, `result` contains the filled buffer.
     fn complete(self: Box<Self>, result: Result<Option<Buffer>, DiskError>);
@@ -173,10 +173,10 @@ fn queue_batch(uring: &mut Uring<Job>, backlog: &mut VecDeque<(Extent, Job)>) {
     while requests < SUBMIT_REQUESTS
         && bytes < SUBMIT_BYTES
         && uring.has_room()
-        && let Some((extent, job)) = backlog.pop_front()
+        && let Some((mut extent, mut job)) = backlog.pop_front()
     {
         (requests, bytes) = (requests + 1, bytes + job.len());
-        let transfer = job.memory(extent.alignment());
+        let transfer = job.prepare(&mut extent);
         if let Err(job) = uring.push(extent, transfer, job) {
             job.run_on_pool();
         }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Extent;
+pub use super::extent::DirectFile;
 
 /// How the storage frees space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,10 +1,15 @@
 //! Where a range of a disk lies in a host file, for I/O that bypasses the [`Disk`](super::Disk).
 
 use std::fs::File;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use super::pins::{PinCounts, PinGuard};
+
+/// A second descriptor of a cached file, for direct reads, and the alignment that they need. It is opened on first
+/// use, and `None` if that has failed.
+#[doc(hidden)]
+pub type DirectFile = Arc<OnceLock<Option<(Arc<File>, usize)>>>;
 
 /// The location of a contiguous range in a host file. The range is pinned there until the extent is dropped,
 /// which must not happen before the I/O has ended.
@@ -20,12 +25,21 @@ pub struct Extent {
     /// Up to two pins: the image format pins the block, and `SwappableDisk` pins the whole disk.
     pins: [Option<PinGuard>; 2],
     unsynced: Option<Arc<AtomicBool>>,
+    /// Set if a read may bypass the page cache.
+    #[doc(hidden)]
+    pub direct: Option<DirectFile>,
 }
 
 impl Extent {
     #[doc(hidden)]
     pub const fn new(file: Arc<File>, device: u64, offset: u64, alignment: usize) -> Self {
-        Self { file, device, offset, alignment, pins: [None, None], unsynced: None }
+        Self { file, device, offset, alignment, pins: [None, None], unsynced: None, direct: None }
+    }
+
+    /// Uses another descriptor of the same file.
+    #[doc(hidden)]
+    pub fn set_file(&mut self, file: Arc<File>, alignment: usize) {
+        (self.file, self.alignment) = (file, alignment);
     }
 
     /// Increments the pin counter at index `place` in `pins`; dropping the extent decrements it. Returns

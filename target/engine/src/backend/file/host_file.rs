@@ -28,6 +28,7 @@ use self::direct::Direct;
 use self::header_guard::HeaderGuard;
 use super::stamps::{self, Stamp};
 use super::{host_lock, lock_holder};
+use crate::image::block_file::DirectFile;
 use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey, FileVersion, Storage};
 use crate::store::claims::ImageId;
 use crate::store::files::followed::current_path;
@@ -39,7 +40,7 @@ pub(crate) mod baseline;
 mod cache_record;
 mod checksum_cache;
 pub(super) mod device;
-mod direct;
+pub(crate) mod direct;
 pub mod header_guard;
 pub mod mark;
 mod mount;
@@ -156,6 +157,9 @@ pub struct HostFile {
     /// target from completing a fence too early.
     has_extents: bool,
     direct: Direct,
+    /// Whether the file is locked for writing. Other files, such as parents, may be shared and stay cached.
+    is_owned: AtomicBool,
+    direct_reads: DirectFile,
     /// Whether the file is on NFS, which reports a failed writeback to the next write, and then not to the
     /// next sync (`nfs_file_write` in Linux).
     is_on_nfs: bool,
@@ -248,6 +252,7 @@ impl HostFile {
         disable_atime(&file);
         let mut found = Self::unlocked(file, path);
         (found.device, found.id) = (device, Some(ImageId::of(&metadata)));
+        found.is_owned = AtomicBool::new(access == Access::ReadWrite);
         found.device_number = if found.device.is_some() { metadata.rdev() } else { metadata.dev() };
         let file_system = fstatfs(&found.file).ok().filter(|_| found.device.is_none()).map(|fs| fs.f_type);
         found.is_on_nfs = file_system == Some(NFS_SUPER_MAGIC);
@@ -268,6 +273,8 @@ impl HostFile {
             file: Arc::new(file),
             has_extents: false,
             direct: Direct::default(),
+            is_owned: AtomicBool::new(false),
+            direct_reads: DirectFile::default(),
             is_on_nfs: false,
             writeback_failed: AtomicBool::new(false),
             cache: CacheState::default(),
@@ -367,7 +374,11 @@ impl HostFile {
     }
 
     fn relock(&self, access: Access) -> io::Result<()> {
-        if host_lock::take(&self.file, access)? { Ok(()) } else { Err(io::ErrorKind::ResourceBusy.into()) }
+        if !host_lock::take(&self.file, access)? {
+            return Err(io::ErrorKind::ResourceBusy.into());
+        }
+        self.is_owned.store(access == Access::ReadWrite, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Syncs the directory that contains `path`, which makes a new or changed name durable.
@@ -589,8 +600,11 @@ impl BlockFile for HostFile {
     fn extent(&self, offset: u64, len: u64) -> Option<Extent> {
         let alignment = self.direct.alignment().unwrap_or(1);
         let is_aligned = (offset | len).is_multiple_of(alignment as u64);
-        (self.has_extents && is_aligned)
-            .then(|| Extent::new(self.file.clone(), self.device_number, offset, alignment))
+        (self.has_extents && is_aligned).then(|| {
+            let mut extent = Extent::new(self.file.clone(), self.device_number, offset, alignment);
+            extent.direct = self.is_owned.load(Ordering::Relaxed).then(|| self.direct_reads.clone());
+            extent
+        })
     }
 
     fn set_direct_io(&self, block: Option<u32>) -> io::Result<()> {

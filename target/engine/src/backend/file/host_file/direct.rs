@@ -1,19 +1,25 @@
 //! Direct I/O (`O_DIRECT`), which needs aligned memory, offsets and lengths.
 //!
-//! All I/O of the file goes this way, metadata included: Linux can lose writes where cached and direct I/O
-//! meet in one page (open(2), "O_DIRECT"). Unaligned requests are bounced through an aligned buffer.
+//! With `cache=none` all I/O of the file goes this way, metadata included: Linux can lose writes where cached and
+//! direct ones meet in one page (open(2), "O_DIRECT"). Unaligned requests are bounced through an aligned buffer.
+//! Otherwise only some reads do ([`redirect`]).
 
 use std::fs::File;
 use std::io::{self, IoSlice};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use rustix::fs::{
-    Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_getfl, fcntl_setfl, major, minor, statx,
+    Advice, AtFlags, Mode, OFlags, StatxFlags, fadvise, fcntl_getfl, fcntl_setfl, major, minor, open, statx,
 };
 
+use super::{disable_atime, sys};
 use crate::backend::buffer::Buffer;
+use crate::image::Extent;
+use crate::store::files::descriptors;
 
 /// Longest bounce buffer of a read.
 const READ_CHUNK: usize = 1 << 20;
@@ -71,6 +77,35 @@ impl Direct {
         }
         Ok(())
     }
+}
+
+/// Makes a read of `extent` direct if none of its `len` bytes is cached, and if then `is_wanted`. May block.
+///
+/// A cached page can be newer than the disk for good, after a failed writeback. Linux writes back any dirty page
+/// that this check misses before it reads (`kiocb_write_and_wait`). If that fails, the next sync still does too,
+/// because each open file reports the error once (`file_check_and_advance_wb_err`).
+pub(crate) fn redirect(extent: &mut Extent, len: u64, is_wanted: impl FnOnce() -> bool) -> bool {
+    let Some(direct) = extent.direct.take() else { return false };
+    let Some((file, alignment)) = direct.get_or_init(|| reopen(extent.file())) else { return false };
+    let (offset, page) = (extent.offset(), sys::page_size());
+    let count = usize::try_from((offset + len).div_ceil(page) - offset / page).unwrap_or(usize::MAX);
+    let is_direct = within(offset | len, *alignment) == 0
+        && sys::resident_pages(extent.file(), offset / page, count).is_ok_and(|pages| !pages.contains(&true))
+        && is_wanted();
+    if is_direct {
+        extent.set_file(file.clone(), *alignment);
+    }
+    is_direct
+}
+
+/// Opens `file` again for direct reads, if its file system reports that it has them. The locks belong to the first
+/// open file, and are not affected.
+fn reopen(file: &File) -> Option<(Arc<File>, usize)> {
+    let alignment = reported_alignment(file)?;
+    let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
+    let second = File::from(open(format!("/proc/self/fd/{}", file.as_raw_fd()), flags, Mode::empty()).ok()?);
+    disable_atime(&second);
+    (!descriptors::is_scarce(&second)).then(|| (Arc::new(second), alignment))
 }
 
 /// Sets `O_DIRECT`, and returns the alignment that it needs.
