@@ -54,6 +54,59 @@ fn every_format_is_read_with_every_compression() {
     assert_eq!(json("measure --format vhdx a.img.gz"), json("measure --format vhdx want.raw"));
 }
 
+/// A raw disk may be unpacked straight into its copy. That must not show in the result.
+#[test]
+fn copy_of_compressed_raw_disk_equals_that_of_the_disk() {
+    let Some(shell) = shell() else { return };
+    shell.ok(r#"describe() { lunkeep-target image info $1 | grep -i 'size\|sectors\|blocks'; stat -c '%a %h %s' $1; }
+        same() {
+            for from in a.raw a.raw.zst; do
+                rm -f $1; eval "$2"; lunkeep-target image convert --force $3 $from $1
+                describe $1 > $from.txt; qemu-img compare -F raw $1 a.raw
+                test $(du -k $1 | cut -f1) -lt ${4:-5000}
+            done
+            diff a.raw.txt a.raw.zst.txt
+        }
+        for len in 100 513 1048577 4194303 4194304; do
+            head -c $len want.raw > a.raw; zstd -qf a.raw
+            same b.raw : '' 1000; same b.vhdx; qemu-img check b.vhdx
+        done
+        chmod 644 a.raw a.raw.zst; same b.raw 'install -m 640 /dev/null b.raw'; grep '^640 1' a.raw.txt
+        chmod 600 a.raw a.raw.zst; same b.vhdx 'install -m 644 /dev/null b.vhdx'; grep '^600 1' a.raw.txt
+        same b.vhdx : '--block-size 1M'; same b.vhdx : '--phys-sector-size 512'
+        same b.raw : --fixed; test $(du -k b.raw | cut -f1) -ge 4096
+        cp b.raw before; head -c -1 a.raw.zst > short.raw.zst"#);
+    shell.refused("lunkeep-target image convert --force short.raw.zst b.raw", "truncated");
+    shell.ok("cmp before b.raw");
+}
+
+#[test]
+fn every_block_of_an_xz_file_is_verified() {
+    let Some(shell) = shell() else { return };
+    shell.ok("xz -0 -T2 --block-size=32K < want.raw > whole.raw.xz");
+    shell.converts("whole.raw.xz");
+    for fifth in 1..5 {
+        shell.copy_prefix("whole.raw.xz", "a.raw.xz", |len| len * fifth / 5);
+        shell.assert_copy_refused("a.raw.xz", "truncated or damaged");
+        shell.copy_prefix("whole.raw.xz", "a.raw.xz", |len| len);
+        shell.edit("a.raw.xz", |bytes| {
+            let at = bytes.len() * fifth / 5;
+            bytes[at] ^= 1;
+        });
+        shell.assert_copy_refused("a.raw.xz", "truncated or damaged");
+    }
+    shell.ok("(cat whole.raw.xz; head -c 6 /dev/zero) > a.raw.xz");
+    shell.assert_copy_refused("a.raw.xz", "padding");
+    // Give the header and the footer the reserved check type 5, which is as long as CRC64. gzip ends with the
+    // CRC32 of its input.
+    shell.ok(r"crc() { gzip | tail -c 8 | head -c 4; }
+        (tail -c 8 whole.raw.xz | head -c 4; printf '\0\5') > footer
+        (head -c 6 whole.raw.xz; printf '\0\5'; printf '\0\5' | crc
+         tail -c +13 whole.raw.xz | head -c -12; crc < footer; cat footer; printf YZ) > a.raw.xz
+        xz -d --no-warn < a.raw.xz | cmp - want.raw");
+    shell.assert_copy_refused("a.raw.xz", "unknown type of checksum");
+}
+
 #[test]
 fn clones_of_compressed_images_are_independent_copies() {
     let Some(shell) = shell() else { return };
@@ -179,9 +232,13 @@ fn decompression_fails_before_it_fills_the_file_system() {
     let (Some(shell), folder) = (shell(), Folder::new()) else { return };
     let Some(mount) = Mount::tmpfs(&folder, "32M") else { return };
     // 40 MiB do not fit when unpacked. 20 MiB fit, but leave no room for the converted image.
-    for (size, place) in [("40M", "cannot unpack it in"), ("20M", "cannot write the image")] {
+    for (size, to, place) in [
+        ("40M", "a.raw", "cannot unpack it in"),
+        ("40M", "a.vhdx", "cannot unpack it in"),
+        ("20M", "a.vhd", "cannot write the image"),
+    ] {
         shell.ok(&format!("yes | head -c {size} | gzip -1 > a.raw.gz"));
-        let to = mount.name("a.raw");
+        let to = mount.name(to);
         for command in [
             format!("image convert a.raw.gz {to}"),
             format!("serve --listen 127.0.0.1:0 --disk {to},from=a.raw.gz"),
@@ -191,6 +248,12 @@ fn decompression_fails_before_it_fills_the_file_system() {
             assert!(error.contains(place), "{error}");
             assert_eq!(fs::read_dir(mount.path()).unwrap().count(), 0);
         }
+    }
+    // These formats are written during the decompression, so the data is stored only once.
+    for to in ["a.raw", "a.vhdx"].map(|name| mount.name(name)) {
+        shell.ok(&format!(
+            "lunkeep-target image convert a.raw.gz {to}; lunkeep-target image compare a.raw.gz {to}; rm {to}"
+        ));
     }
     // 100 MiB of zeros fit, because they are stored as holes.
     shell.ok(&format!(

@@ -112,6 +112,28 @@ fn stream_vmdk_without_its_footer_is_refused() {
     shell.converts("stream.vmdk");
     shell.copy_prefix("stream.vmdk", "short.vmdk", |len| len - 2048);
     shell.assert_copy_refused("short.vmdk", "truncated");
+    shell.edit("stream.vmdk", |bytes| *bytes.iter_mut().nth_back(511).unwrap() = 1);
+    shell.assert_copy_refused("stream.vmdk", "footer");
+}
+
+#[test]
+fn stream_vmdk_is_read_without_qemu() {
+    let Some(shell) = Shell::with(&["qemu-img"]) else { return };
+    // A grain table covers 32 MiB. The data crosses from one to the next, and ends within a grain.
+    shell.ok(r"for at in 30 100; do dd if=want.raw of=a.raw bs=1M seek=$at conv=sparse; done; truncate -s -1536 a.raw
+        qemu-img convert -f raw -O vmdk -o subformat=streamOptimized a.raw a.vmdk
+        alone() { env PATH=none $(command -v lunkeep-target) image $@; }
+        alone convert a.vmdk b.raw; cmp a.raw b.raw; test $(du -k b.raw | cut -f1) -lt 1000; rm b.raw
+        alone compare a.raw a.vmdk");
+    let whole = std::fs::read(shell.at("a.vmdk")).unwrap();
+    let number = |at: usize| u32::from_le_bytes(whole[at..at + 4].try_into().unwrap()) as usize;
+    let grain = number(64) * 512;
+    // Damage the first grain's length, its data, and its checksum.
+    for at in [grain + 11, grain + 1000, grain + 11 + number(grain + 8)] {
+        shell.copy_prefix("a.vmdk", "b.vmdk", |len| len);
+        shell.edit("b.vmdk", |bytes| bytes[at] ^= 1);
+        shell.assert_copy_refused("b.vmdk", "cannot be decompressed");
+    }
 }
 
 #[test]
@@ -133,7 +155,7 @@ fn qemu_opens_only_allowed_files() {
 #[test]
 fn error_names_missing_qemu_package() {
     let Some(shell) = shell() else { return };
-    for name in ["stream.vmdk", "dynamic.vdi", "zstd.qcow2"] {
+    for name in ["sparse.vmdk", "dynamic.vdi", "zstd.qcow2"] {
         let mut convert = std::process::Command::new(programs!().target);
         convert
             .args(["image", "convert"])
