@@ -7,7 +7,7 @@ pub const MAX_CHECK_FINDINGS: usize = 1000;
 /// Files in one chain of differencing disks. A read may traverse all of them; typical chains have a handful.
 pub const MAX_CHAIN_DEPTH: usize = 64;
 
-/// Blocks of one VHD disk: the format's maximum of 2040 GiB at 512 KiB, Hyper-V's smallest block size. The
+/// Blocks of one VHD disk: the format's maximum of 2040 GiB at 512 KiB, Hyper-V's smallest block size. A full
 /// table takes 5 bytes of memory per block (20 MiB), plus 8 per allocated block while the image is being
 /// opened.
 pub const MAX_VHD_BLOCKS: u32 = 2040 * 2048;
@@ -22,9 +22,13 @@ pub const MAX_VHDX_PACKED_BLOCKS: usize = 16 << 20;
 /// Free block slots that one VHD disk tracks, at 16 bytes each. Further slots stay unused in the file.
 pub const MAX_VHD_FREE_SLOTS: usize = 65_536;
 
-/// Bytes of cache for the sector bitmaps of one VHD disk's partly written blocks. Up to [`MAX_VHD_UNFLUSHED`]
-/// dirty bitmaps are kept in addition.
-pub const MAX_VHD_BITMAP_MEMORY: usize = 16 << 20;
+/// Bytes of VHDX table pages and of VHD and VHDX sector bitmaps that all files of the process cache together.
+/// That is the tables of 256 TiB in 32 MiB blocks, or the bitmaps of 250 GiB of partly written blocks.
+pub const MAX_TABLE_MEMORY: usize = 64 << 20;
+
+/// Bytes of changed table pages that a file may keep although [`MAX_TABLE_MEMORY`] is exceeded, so that it does
+/// not flush for every write.
+pub const MIN_UNFLUSHED_TABLE_MEMORY: usize = 128 << 10;
 
 /// Dirty table entries after which a VHD disk flushes itself, to keep the dirty list small.
 pub const MAX_VHD_UNFLUSHED: usize = 65_536;
@@ -39,10 +43,6 @@ pub const MAX_VHDX_LOG_LEN: u64 = 256 << 20;
 
 /// Maximum number of 4 KiB pages (64 MiB) kept when an image is recovered in memory.
 pub const MAX_VHDX_OVERLAY_PAGES: usize = 16 << 10;
-
-/// Clean pages of 4 KiB of a VHDX block allocation table that are kept in memory: 16 MiB, the whole table of
-/// a disk of 64 TiB with 32 MiB blocks.
-pub const MAX_VHDX_BAT_PAGES: usize = 4 << 10;
 
 /// When this many pages of a VHDX block allocation table are dirty, a write flushes the image first. The
 /// pages take 4 MiB, and their log copies another 4 MiB.

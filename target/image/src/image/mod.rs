@@ -62,6 +62,7 @@ pub mod report;
 #[doc(hidden)]
 pub mod sidecar;
 mod storage;
+mod table_cache;
 pub mod tools;
 #[doc(hidden)]
 pub mod unclosed_parent;

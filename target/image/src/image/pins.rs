@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use super::environment::Access;
+
 /// A shared array of pin counts.
 #[derive(Clone, Debug)]
 pub struct PinCounts(Arc<[AtomicUsize]>);
@@ -12,6 +14,11 @@ impl PinCounts {
     #[must_use]
     pub fn new(places: usize) -> Self {
         Self((0..places).map(|_| AtomicUsize::new(0)).collect())
+    }
+
+    /// The counters of an image file. A read-only one needs none, because nothing in it moves.
+    pub(super) fn of_file(places: usize, access: Access) -> Self {
+        Self::new(if access == Access::ReadOnly { 0 } else { places })
     }
 
     /// Whether the pin counter at index `place` is non-zero. Pins can be dropped at any time, so a `true`

@@ -2,18 +2,19 @@
 //! parent.
 //!
 //! A bitmap is loaded under both its block's lock and the cache's write lock, so a stale copy never replaces
-//! a newer one. Bitmaps that are dirty or being flushed stay cached; the others are evicted when the cache is
-//! full.
+//! a newer one. Bitmaps that are dirty or being flushed stay cached; the others are evicted when the
+//! [`TableCache`] is full.
 
 use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::RwLock;
 
 use super::bitmap;
-use crate::limits::MAX_VHD_BITMAP_MEMORY;
+use crate::image::table_cache::{self, Pages, TableCache};
 
 /// A bitmap that a flush has to write.
 #[derive(Clone, Debug)]
@@ -32,6 +33,34 @@ struct Entry {
     dirty: bool,
     /// Whether a running flush has copied the bitmap and may not have written it yet.
     taken: bool,
+    used: AtomicBool,
+}
+
+impl Entry {
+    fn new(at: u64, bits: Vec<u8>) -> Self {
+        Self { at, bits, dirty: false, taken: false, used: AtomicBool::new(true) }
+    }
+
+    fn read(&self) -> &[u8] {
+        if !self.used.load(Ordering::Relaxed) {
+            self.used.store(true, Ordering::Relaxed);
+        }
+        &self.bits
+    }
+}
+
+impl Pages for RwLock<HashMap<u32, Entry>> {
+    fn evict(&self, block: u32, spares_used: bool) -> bool {
+        let Some(mut entries) = self.try_write() else { return false };
+        let is_kept =
+            |it: &Entry| it.dirty || it.taken || it.used.swap(false, Ordering::Relaxed) && spares_used;
+        if entries.get(&block).is_some_and(is_kept) {
+            return false;
+        }
+        entries.remove(&block);
+        table_cache::shrink(&mut entries);
+        true
+    }
 }
 
 /// The bitmaps of the blocks that are partly written.
@@ -40,7 +69,8 @@ pub(super) struct Bitmaps {
     len: usize,
     /// Number of dirty bitmaps.
     dirty: AtomicUsize,
-    entries: RwLock<HashMap<u32, Entry>>,
+    entries: Arc<RwLock<HashMap<u32, Entry>>>,
+    cache: &'static TableCache,
 }
 
 impl Bitmaps {
@@ -49,7 +79,8 @@ impl Bitmaps {
         Self {
             len: usize::try_from(len).unwrap_or(0),
             dirty: AtomicUsize::new(0),
-            entries: RwLock::default(),
+            entries: Arc::default(),
+            cache: &table_cache::SHARED,
         }
     }
 
@@ -62,15 +93,14 @@ impl Bitmaps {
         look: impl FnOnce(&[u8]) -> T,
     ) -> io::Result<T> {
         if let Some(entry) = self.entries.read().get(&block) {
-            return Ok(look(&entry.bits));
+            return Ok(look(entry.read()));
         }
-        let mut entries = self.entries.write();
-        Ok(look(&self.entry(&mut entries, (block, at), load)?.bits))
+        self.change((block, at), load, |entry| look(&entry.bits))
     }
 
     /// Like [`Bitmaps::with`], but returns `None` instead of blocking.
     pub(super) fn try_with<T>(&self, block: u32, look: impl FnOnce(&[u8]) -> T) -> Option<T> {
-        Some(look(&self.entries.try_read()?.get(&block)?.bits))
+        Some(look(self.entries.try_read()?.get(&block)?.read()))
     }
 
     /// Sets the bits of `sectors`, whose data must already be written to the file. Calls `changed` if any bit
@@ -83,40 +113,42 @@ impl Bitmaps {
         of: u64,
         changed: impl FnOnce(),
     ) -> io::Result<bool> {
-        let mut entries = self.entries.write();
-        let entry = self.entry(&mut entries, (block, at), load)?;
-        if !bitmap::runs(&entry.bits, sectors.clone()).all(|(_, set)| set) {
-            changed();
-            bitmap::set(&mut entry.bits, sectors);
-            self.count(&mut entry.dirty, true);
-        }
-        Ok(bitmap::is_full(&entry.bits, of))
+        self.change((block, at), load, |entry| {
+            if !bitmap::runs(entry.read(), sectors.clone()).all(|(_, set)| set) {
+                changed();
+                bitmap::set(&mut entry.bits, sectors);
+                self.count(&mut entry.dirty, true);
+            }
+            bitmap::is_full(&entry.bits, of)
+        })
     }
 
-    fn entry<'a>(
+    fn change<T>(
         &self,
-        entries: &'a mut HashMap<u32, Entry>,
         (block, at): (u32, u64),
         load: impl FnOnce(&mut [u8]) -> io::Result<()>,
-    ) -> io::Result<&'a mut Entry> {
-        if !entries.contains_key(&block) {
-            if entries.len().saturating_mul(self.len) > MAX_VHD_BITMAP_MEMORY {
-                entries.retain(|_, entry| entry.dirty || entry.taken);
-            }
-            let mut bits = vec![0; self.len];
-            load(&mut bits)?;
-            entries.insert(block, Entry { at, bits, dirty: false, taken: false });
+        change: impl FnOnce(&mut Entry) -> T,
+    ) -> io::Result<T> {
+        let mut entries = self.entries.write();
+        if let Some(entry) = entries.get_mut(&block) {
+            return Ok(change(entry));
         }
-        entries.get_mut(&block).ok_or_else(|| io::ErrorKind::NotFound.into())
+        let mut bits = vec![0; self.len];
+        load(&mut bits)?;
+        let result = change(entries.entry(block).or_insert(Entry::new(at, bits)));
+        drop(entries);
+        self.cache.add(&self.entries, block, self.len);
+        Ok(result)
     }
 
     /// Adds the bitmap of a new block at `at`, in which only `sectors` are written.
     pub(super) fn insert(&self, block: u32, at: u64, sectors: Range<u64>) {
         let mut bits = vec![0; self.len];
         bitmap::set(&mut bits, sectors);
-        let mut entry = Entry { at, bits, dirty: false, taken: false };
+        let mut entry = Entry::new(at, bits);
         self.count(&mut entry.dirty, true);
         self.entries.write().insert(block, entry);
+        self.cache.add(&self.entries, block, self.len);
     }
 
     /// Whether a flush may be writing the bitmap of `block`.
@@ -146,6 +178,11 @@ impl Bitmaps {
     /// How many bitmaps a flush has to write.
     pub(super) fn waiting(&self) -> usize {
         self.dirty.load(Ordering::Relaxed)
+    }
+
+    /// See [`TableCache::needs_flush`].
+    pub(super) fn needs_flush(&self) -> bool {
+        self.cache.needs_flush(self.waiting() * self.len)
     }
 
     /// Returns copies of the dirty bitmaps, and marks them as being flushed.
@@ -179,5 +216,27 @@ impl Bitmaps {
                 self.count(&mut entry.dirty, dirty);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_share_one_bound_that_spares_unwritten_bitmaps() {
+        let cache = TableCache::separate(16, 512);
+        let [idle, busy] = [(); 2].map(|()| Bitmaps { cache, ..Bitmaps::new(512) });
+        let scan = |bitmaps: &Bitmaps| {
+            (1..100).for_each(|block| bitmaps.with((block, 0), |_| Ok(()), |_| ()).unwrap());
+            [&idle, &busy].map(|it| it.entries.read().len())
+        };
+        idle.insert(0, 0, 0..1);
+        assert_eq!(scan(&idle), [16, 0]);
+        assert_eq!(scan(&busy), [1, 15]);
+        let taken = idle.take_dirty();
+        assert_eq!(scan(&busy), [1, 15]);
+        idle.written(&taken);
+        assert_eq!(scan(&busy), [0, 16]);
     }
 }

@@ -14,7 +14,7 @@ impl DynamicDisk {
     pub(super) fn flush_if_needed(&self) -> Result<(), DiskError> {
         let space = self.lock_space();
         let waiting = space.waiting().max(self.bits.waiting()).max(space.journal.changes());
-        let needed = waiting >= MAX_VHD_UNFLUSHED || space.journal.is_incomplete();
+        let needed = waiting >= MAX_VHD_UNFLUSHED || self.bits.needs_flush() || space.journal.is_incomplete();
         drop(space);
         if needed {
             self.flush()?;

@@ -1,6 +1,7 @@
 //! The in-memory block table: each block's location, and whether its bitmap is known to be full. Reads take
 //! no lock.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
 use super::layout::UNALLOCATED;
@@ -16,17 +17,45 @@ pub(super) enum Fullness {
     Partial,
 }
 
-/// One entry per block: 5 bytes of memory each.
+const PAGE_BLOCKS: usize = 1024;
+
+/// 5 bytes of memory for each block, in pages that exist only once one of their blocks is allocated.
 #[derive(Debug)]
-pub(super) struct Table {
-    places: Box<[AtomicU32]>,
-    fullness: Box<[AtomicU8]>,
+pub(super) struct Table(Box<[OnceLock<Box<Page>>]>);
+
+#[derive(Debug)]
+struct Page {
+    places: [AtomicU32; PAGE_BLOCKS],
+    fullness: [AtomicU8; PAGE_BLOCKS],
+}
+
+impl Page {
+    /// A page that begins with `places`.
+    fn new(places: &[u32]) -> Box<Self> {
+        Box::new(Self {
+            places: std::array::from_fn(|n| AtomicU32::new(places.get(n).copied().unwrap_or(UNALLOCATED))),
+            fullness: [const { AtomicU8::new(0) }; PAGE_BLOCKS],
+        })
+    }
 }
 
 impl Table {
-    pub(super) fn new(places: Vec<u32>) -> Self {
-        let fullness = places.iter().map(|_| AtomicU8::new(0)).collect();
-        Self { places: places.into_iter().map(AtomicU32::new).collect(), fullness }
+    pub(super) fn new(places: &[u32]) -> Self {
+        let page = |places: &[u32]| {
+            let is_empty = places.iter().all(|place| *place == UNALLOCATED);
+            if is_empty { OnceLock::new() } else { Page::new(places).into() }
+        };
+        Self(places.chunks(PAGE_BLOCKS).map(page).collect())
+    }
+
+    fn page(&self, block: u32) -> Option<&OnceLock<Box<Page>>> {
+        self.0.get(usize::try_from(block).ok()? / PAGE_BLOCKS)
+    }
+
+    /// The place and fullness of `block`, unless its page is empty.
+    fn entry(&self, block: u32) -> Option<(&AtomicU32, &AtomicU8)> {
+        let (page, within) = (self.page(block)?.get()?, usize::try_from(block).ok()? % PAGE_BLOCKS);
+        Some((&page.places[within], &page.fullness[within]))
     }
 
     /// File offset of `block`, which starts with its bitmap.
@@ -37,24 +66,23 @@ impl Table {
 
     /// The entry in its on-disk form: a sector number, or `UNALLOCATED`.
     pub(super) fn raw(&self, block: u32) -> u32 {
-        usize::try_from(block)
-            .ok()
-            .and_then(|i| self.places.get(i))
-            .map_or(UNALLOCATED, |place| place.load(Ordering::Acquire))
+        self.entry(block).map_or(UNALLOCATED, |(place, _)| place.load(Ordering::Acquire))
     }
 
     /// Sets the entry of `block` to sector `place`, or to `UNALLOCATED`. The block's content must already be
     /// written.
     pub(super) fn set(&self, block: u32, place: u32, fullness: Fullness) {
+        if let Some(page) = self.page(block) {
+            page.get_or_init(|| Page::new(&[]));
+        }
         self.set_fullness(block, fullness);
-        if let Some(entry) = usize::try_from(block).ok().and_then(|i| self.places.get(i)) {
+        if let Some((entry, _)) = self.entry(block) {
             entry.store(place, Ordering::Release);
         }
     }
 
     pub(super) fn fullness(&self, block: u32) -> Fullness {
-        let code = usize::try_from(block).ok().and_then(|i| self.fullness.get(i));
-        match code.map_or(0, |c| c.load(Ordering::Acquire)) {
+        match self.entry(block).map_or(0, |(_, code)| code.load(Ordering::Acquire)) {
             1 => Fullness::Full,
             2 => Fullness::Partial,
             _ => Fullness::Unknown,
@@ -65,7 +93,7 @@ impl Table {
     /// than the bitmap that the caller read from the file.
     pub(super) fn learn_fullness(&self, block: u32, fullness: Fullness) {
         let code = if fullness == Fullness::Full { 1 } else { 2 };
-        if let Some(entry) = usize::try_from(block).ok().and_then(|i| self.fullness.get(i)) {
+        if let Some((_, entry)) = self.entry(block) {
             let _ = entry.compare_exchange(0, code, Ordering::AcqRel, Ordering::Acquire);
         }
     }
@@ -76,13 +104,31 @@ impl Table {
             Fullness::Full => 1,
             Fullness::Partial => 2,
         };
-        if let Some(entry) = usize::try_from(block).ok().and_then(|i| self.fullness.get(i)) {
+        if let Some((_, entry)) = self.entry(block) {
             entry.store(code, Ordering::Release);
         }
     }
 
     /// The start sectors of all allocated blocks.
     pub(super) fn places(&self) -> impl Iterator<Item = u32> + '_ {
-        self.places.iter().map(|p| p.load(Ordering::Acquire)).filter(|p| *p != UNALLOCATED)
+        let places = self.0.iter().filter_map(OnceLock::get).flat_map(|page| &page.places);
+        places.map(|p| p.load(Ordering::Acquire)).filter(|p| *p != UNALLOCATED)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pages_with_an_allocated_block_take_memory() {
+        let mut places = vec![UNALLOCATED; 5000];
+        places[1024] = 7;
+        let table = Table::new(&places);
+        let pages = || table.0.iter().filter_map(OnceLock::get).count();
+        assert_eq!((pages(), table.get(1024), table.get(4999)), (1, Some(7 * 512), None));
+        table.set(4999, 9, Fullness::Full);
+        assert_eq!((pages(), table.fullness(4999), table.get(4998)), (2, Fullness::Full, None));
+        assert_eq!(Vec::from_iter(table.places()), [7, 9]);
     }
 }

@@ -4,20 +4,20 @@
 //!
 //! Invariants:
 //! * A page that is dirty, or logged but not yet written in place, is pinned and cannot be evicted.
-//! * Loading and eviction are serialised per shard, so a page that is not cached is not being changed in the
-//!   file either.
+//! * Loading is serialised per shard, so a page that is not cached is not being changed in the file either.
+//! * A page that is marked as empty is not cached, and is all zeros in the file.
 //! * A page has its space in the file before it changes, so that a full file system cannot keep it in the log.
 //! * A flush sees a changed entry, its page's dirty state and the space that it freed atomically.
 //! * A page [lags](super::inference) in the sidecar only while it is pinned and marked as lagging there.
 //!
-//! Limits: [`MAX_VHDX_BAT_PAGES`] clean pages and about
-//! [`MAX_VHDX_DIRTY_PAGES`](crate::limits::MAX_VHDX_DIRTY_PAGES) pinned ones.
+//! Limits: that of the [`TableCache`] for all files together, and about
+//! [`MAX_VHDX_DIRTY_PAGES`](crate::limits::MAX_VHDX_DIRTY_PAGES) pinned pages for each.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
@@ -25,8 +25,8 @@ use smallvec::SmallVec;
 use super::bat::{Entry, PAGE_ENTRIES, PAGE_LEN};
 use super::container::InvalidEntry;
 use super::{MIB, le};
+use crate::image::table_cache::{self, Pages, TableCache};
 use crate::image::{BlockFile, DiskError, MetadataSidecar};
-use crate::limits::MAX_VHDX_BAT_PAGES;
 
 const SHARDS: usize = 16;
 
@@ -35,9 +35,12 @@ const SHARDS: usize = 16;
 pub(super) struct BatPages {
     file: Arc<dyn BlockFile>,
     place: Place,
-    shards: Vec<Shard>,
-    /// One bit per page: whether the page has changed since the image was opened.
-    changed: Vec<AtomicU64>,
+    pub(super) cache: &'static TableCache,
+    shards: Vec<Arc<Shard>>,
+    /// The pages that have changed since the image was opened.
+    changed: PageSet,
+    /// The BAT pages that were found to be empty. Most of a snapshot's are.
+    empty: PageSet,
     dirty: Mutex<Dirty>,
     /// The sidecar file that receives changed pages, and the offset added to page numbers in that file.
     sidecar: Option<(Arc<MetadataSidecar>, u64)>,
@@ -79,9 +82,52 @@ pub(super) struct Dirty {
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// The cached pages in eviction order. This lock also serialises loading and eviction within the shard.
-    loading: Mutex<VecDeque<u32>>,
+    loading: Mutex<()>,
     pages: RwLock<HashMap<u32, Page>>,
+}
+
+impl Pages for Shard {
+    fn evict(&self, page: u32, spares_used: bool) -> bool {
+        let Some(mut pages) = self.pages.try_write() else { return false };
+        let is_kept = |slot: &Page| slot.pins > 0 || slot.used.swap(false, Ordering::Relaxed) && spares_used;
+        if pages.get(&page).is_some_and(is_kept) {
+            return false;
+        }
+        pages.remove(&page);
+        table_cache::shrink(&mut pages);
+        true
+    }
+}
+
+/// One bit for each page. It takes no memory until one is set.
+#[derive(Debug)]
+struct PageSet {
+    pages: u64,
+    words: OnceLock<Box<[AtomicU64]>>,
+}
+
+impl PageSet {
+    fn new(pages: u64) -> Self {
+        Self { pages, words: OnceLock::new() }
+    }
+
+    fn word(&self, page: u32) -> Option<&AtomicU64> {
+        self.words.get()?.get(usize::try_from(page / 64).ok()?)
+    }
+
+    fn contains(&self, page: u32) -> bool {
+        self.word(page).is_some_and(|word| word.load(Ordering::Acquire) >> (page % 64) & 1 != 0)
+    }
+
+    /// Returns false if `page` is out of range.
+    fn insert(&self, page: u32) -> bool {
+        self.words.get_or_init(|| (0..self.pages.div_ceil(64)).map(|_| AtomicU64::new(0)).collect());
+        self.word(page).map(|word| word.fetch_or(1 << (page % 64), Ordering::Release)).is_some()
+    }
+
+    fn remove(&self, page: u32) {
+        self.word(page).map(|word| word.fetch_and(!(1 << (page % 64)), Ordering::Release));
+    }
 }
 
 #[derive(Debug)]
@@ -95,6 +141,13 @@ struct Page {
     recorded: Option<Box<[u64; PAGE_ENTRIES]>>,
     /// Whether the page is marked as lagging in the sidecar.
     may_lag: bool,
+}
+
+/// What to do with a loaded page that is all zeros.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Empty {
+    Mark,
+    Cache,
 }
 
 /// The result of looking up an entry.
@@ -124,12 +177,13 @@ impl BatPages {
     }
 
     fn with(file: Arc<dyn BlockFile>, place: Place, pages: u64) -> Self {
-        let pages = usize::try_from(pages).unwrap_or_default();
         Self {
             file,
             place,
-            shards: (0..SHARDS).map(|_| Shard::default()).collect(),
-            changed: (0..pages.div_ceil(64)).map(|_| AtomicU64::new(0)).collect(),
+            cache: &table_cache::SHARED,
+            shards: (0..SHARDS).map(|_| Arc::default()).collect(),
+            changed: PageSet::new(pages),
+            empty: PageSet::new(pages),
             dirty: Mutex::default(),
             sidecar: None,
             recording: AtomicU64::new(0),
@@ -238,7 +292,7 @@ impl BatPages {
                 slot.used.store(true, Ordering::Relaxed);
                 return Ok(look(&slot.entries));
             }
-            self.load(page)?;
+            self.load(page, Empty::Cache)?;
         }
     }
 
@@ -275,7 +329,7 @@ impl BatPages {
                 let mut dirty = self.dirty.lock();
                 if let Some(slot) = self.shard(page).pages.write().get_mut(&page) {
                     slot.used.store(true, Ordering::Relaxed);
-                    if !self.is_changed(page) {
+                    if !self.changed.contains(page) {
                         if !change(&mut slot.entries.clone()) {
                             return Ok(());
                         }
@@ -303,7 +357,7 @@ impl BatPages {
                     return Ok(());
                 }
             }
-            self.load(page).map_err(DiskError::Read)?;
+            self.load(page, Empty::Cache).map_err(DiskError::Read)?;
         }
     }
 
@@ -313,17 +367,25 @@ impl BatPages {
     /// Fails if the page cannot be read.
     pub(super) fn get(&self, index: u64) -> io::Result<Lookup> {
         loop {
-            if let Some(found) = self.find(&self.shard(place(index).0).pages.read(), index) {
+            let cached = || self.find(&self.shard(place(index).0).pages.read(), index);
+            if let Some(found) = self.find_empty(index).or_else(cached) {
                 return Ok(found);
             }
-            self.load(place(index).0)?;
+            self.load(place(index).0, Empty::Mark)?;
         }
     }
 
     /// Returns the entry at `index`, or `None` if that would block. Does not wait for the shard's lock,
     /// because an update holds that lock while writing the sidecar.
     pub(super) fn peek(&self, index: u64) -> Option<Lookup> {
-        self.find(&*self.shard(place(index).0).pages.try_read()?, index)
+        self.find_empty(index).or_else(|| self.find(&*self.shard(place(index).0).pages.try_read()?, index))
+    }
+
+    fn find_empty(&self, index: u64) -> Option<Lookup> {
+        let page = place(index).0;
+        self.empty
+            .contains(page)
+            .then(|| Lookup { entry: Entry(0), page_changed: self.changed.contains(page) })
     }
 
     fn find(&self, pages: &HashMap<u32, Page>, index: u64) -> Option<Lookup> {
@@ -333,7 +395,7 @@ impl BatPages {
             slot.used.store(true, Ordering::Relaxed);
         }
         let entry = Entry(slot.entries.get(within).copied()?);
-        Some(Lookup { entry, page_changed: self.is_changed(page) })
+        Some(Lookup { entry, page_changed: self.changed.contains(page) })
     }
 
     /// Sets the entry at `index`. `freed` is the file offset of a block to release once a flush has made the
@@ -354,7 +416,7 @@ impl BatPages {
             let mut dirty = self.dirty.lock();
             let mut pages = shard.pages.write();
             if let Some(slot) = pages.get_mut(&page) {
-                if !self.is_changed(page) {
+                if !self.changed.contains(page) {
                     let first = u64::from(page) * PAGE_ENTRIES as u64;
                     for (n, raw) in (first..).zip(slot.entries.iter()) {
                         if n != index {
@@ -374,7 +436,7 @@ impl BatPages {
                 return Ok(());
             }
             drop((pages, dirty));
-            self.load(page).map_err(DiskError::Read)?;
+            self.load(page, Empty::Cache).map_err(DiskError::Read)?;
         }
     }
 
@@ -427,36 +489,30 @@ impl BatPages {
         self.shards.iter().map(|shard| shard.pages.read().len()).sum()
     }
 
-    fn load(&self, page: u32) -> io::Result<()> {
+    fn load(&self, page: u32, empty: Empty) -> io::Result<()> {
         let shard = self.shard(page);
-        let mut order = shard.loading.lock();
+        let _loading = shard.loading.lock();
         if shard.pages.read().contains_key(&page) {
             return Ok(());
         }
         let mut bytes = [0; PAGE_LEN];
         let offset = self.page_offset(page).ok_or(io::ErrorKind::NotFound)?;
         self.file.read_exact_at(&mut bytes, offset)?;
-        let entries = Box::new(entries_of(&bytes));
-        let mut pages = shard.pages.write();
-        if pages.len() >= MAX_VHDX_BAT_PAGES / SHARDS {
-            evict(&mut pages, &mut order);
+        if empty == Empty::Mark && bytes == [0; PAGE_LEN] && self.empty.insert(page) {
+            return Ok(());
         }
-        pages.insert(
-            page,
-            Page { entries, used: AtomicBool::new(true), pins: 0, recorded: None, may_lag: false },
-        );
-        order.push_back(page);
+        let entries = Box::new(entries_of(&bytes));
+        let slot = Page { entries, used: AtomicBool::new(true), pins: 0, recorded: None, may_lag: false };
+        // Before the page can change.
+        self.empty.remove(page);
+        shard.pages.write().insert(page, slot);
+        self.cache.add(shard, page, PAGE_LEN);
         Ok(())
     }
 
-    fn shard(&self, page: u32) -> &Shard {
+    fn shard(&self, page: u32) -> &Arc<Shard> {
         let n = usize::try_from(page).unwrap_or_default() % SHARDS;
         &self.shards[n]
-    }
-
-    fn is_changed(&self, page: u32) -> bool {
-        let word = usize::try_from(page / 64).ok().and_then(|n| self.changed.get(n));
-        word.is_some_and(|word| word.load(Ordering::Acquire) >> (page % 64) & 1 != 0)
     }
 
     /// Precedes the first change of a locked page, which may be a hole. Writing it unchanged allocates it, and
@@ -465,9 +521,7 @@ impl BatPages {
         if let Some(offset) = self.page_offset(page) {
             self.file.write_all_at(&bytes_of(&slot.entries)[..], offset).map_err(DiskError::of_write)?;
         }
-        if let Some(word) = usize::try_from(page / 64).ok().and_then(|n| self.changed.get(n)) {
-            word.fetch_or(1 << (page % 64), Ordering::Release);
-        }
+        self.changed.insert(page);
         Ok(())
     }
 }
@@ -488,29 +542,29 @@ pub(super) fn entries_of(bytes: &[u8; PAGE_LEN]) -> [u64; PAGE_ENTRIES] {
     entries
 }
 
-/// Evicts one unpinned page, if there is any, using the clock algorithm.
-fn evict(pages: &mut HashMap<u32, Page>, order: &mut VecDeque<u32>) {
-    for _ in 0..2 * order.len() {
-        let Some(page) = order.pop_front() else { return };
-        let Some(slot) = pages.get(&page) else { continue };
-        if slot.pins == 0 && !slot.used.swap(false, Ordering::Relaxed) {
-            pages.remove(&page);
-            return;
-        }
-        order.push_back(page);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::image::MemoryFile;
 
-    const PAGES: u64 = 3 * MAX_VHDX_BAT_PAGES as u64;
+    const CACHED: usize = 256;
+    const PAGES: u64 = 3 * CACHED as u64;
+
+    /// A table whose bytes are all `byte`.
+    fn table_in(cache: &'static TableCache, byte: u8) -> BatPages {
+        let file = MemoryFile::with_len(4096);
+        file.write_all_at(&vec![byte; 3 * CACHED * PAGE_LEN], 4096).unwrap();
+        BatPages { cache, ..BatPages::new(Arc::new(file), 4096, PAGES * PAGE_ENTRIES as u64) }
+    }
 
     fn table() -> BatPages {
-        let file = MemoryFile::with_len(4096 + PAGES * PAGE_LEN as u64);
-        BatPages::new(Arc::new(file), 4096, PAGES * PAGE_ENTRIES as u64)
+        table_in(TableCache::separate(CACHED, PAGE_LEN), 2)
+    }
+
+    fn scan(table: &BatPages, pages: Range<u64>) {
+        for page in pages {
+            table.get(page * PAGE_ENTRIES as u64).unwrap();
+        }
     }
 
     fn ok(_: u64, _: Entry) -> Result<(), InvalidEntry> {
@@ -518,23 +572,68 @@ mod tests {
     }
 
     #[test]
-    fn full_scan_keeps_cache_bounded() {
-        let table = table();
+    fn files_share_one_bound_and_an_idle_one_yields_its_pages() {
+        let idle = table();
+        scan(&idle, 0..PAGES);
+        assert_eq!(idle.resident(), CACHED);
+        let busy = table_in(idle.cache, 2);
+        scan(&busy, 0..PAGES);
+        assert_eq!((idle.resident(), busy.resident()), (0, CACHED));
+    }
+
+    #[test]
+    fn page_in_use_outlasts_a_scan_of_another_file() {
+        let used = table();
+        let other = table_in(used.cache, 2);
+        scan(&other, 0..PAGES);
+        scan(&used, 0..1);
         for page in 0..PAGES {
-            table.get(page * PAGE_ENTRIES as u64).unwrap();
+            scan(&other, page..page + 1);
+            assert!(used.peek(0).is_some(), "evicted by page {page}");
         }
-        assert_eq!(table.resident(), MAX_VHDX_BAT_PAGES);
+    }
+
+    #[test]
+    fn eviction_does_not_wait_for_the_lock_of_another_file() {
+        let hung = table();
+        scan(&hung, 0..1);
+        let held = hung.shard(0).pages.write();
+        let other = table_in(hung.cache, 2);
+        scan(&other, 0..PAGES);
+        assert_eq!((held.len(), other.resident()), (1, CACHED - 1));
+    }
+
+    #[test]
+    fn empty_page_takes_no_memory_until_it_changes() {
+        let table = table_in(TableCache::separate(CACHED, PAGE_LEN), 0);
+        assert_eq!(table.peek(5), None);
+        scan(&table, 0..PAGES);
+        assert_eq!((table.resident(), table.peek(5).unwrap().entry), (0, Entry(0)));
+        table.set(5, Entry::ZERO, None, ok).unwrap();
+        assert_eq!((table.resident(), table.peek(5).unwrap().entry), (1, Entry::ZERO));
+    }
+
+    #[test]
+    fn files_are_told_to_flush_only_while_changed_pages_exceed_the_bound() {
+        let table = table();
+        let change = |pages: Range<u64>| {
+            pages.for_each(|page| table.set(page * PAGE_ENTRIES as u64, Entry::ZERO, None, ok).unwrap());
+            table.cache.needs_flush(table.backlog().0 * PAGE_LEN)
+        };
+        assert!(!change(0..CACHED as u64));
+        assert!(change(0..2 * CACHED as u64));
+        assert!(!table.cache.needs_flush(PAGE_LEN));
+        table.take_dirty().pages.into_iter().for_each(|page| table.unpin(page));
+        scan(&table, 2 * CACHED as u64..PAGES);
+        assert_eq!(table.resident(), CACHED);
+        assert!(!table.cache.needs_flush(usize::MAX));
     }
 
     #[test]
     fn dirty_page_is_not_evicted() {
         let table = table();
         table.set(5, Entry(99 << 20 | 6), None, ok).unwrap();
-        let sweep = || {
-            for page in 1..PAGES {
-                table.get(page * PAGE_ENTRIES as u64).unwrap();
-            }
-        };
+        let sweep = || scan(&table, 1..PAGES);
         sweep();
         assert_eq!(table.peek(5).unwrap().entry, Entry(99 << 20 | 6));
         let taken = table.take_dirty();
@@ -565,7 +664,7 @@ mod tests {
 
     #[test]
     fn bat_update_fails_if_neighbouring_entry_is_invalid() {
-        let table = table();
+        let table = table_in(&table_cache::SHARED, 0);
         let bad = |index: u64, _| if index == 9 { Err(InvalidEntry::NoParent(9)) } else { Ok(()) };
         assert!(matches!(table.set(5, Entry::ZERO, None, bad), Err(DiskError::Corrupt(_))));
         assert_eq!(table.get(5).unwrap(), Lookup { entry: Entry(0), page_changed: false });

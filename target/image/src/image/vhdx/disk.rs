@@ -190,7 +190,7 @@ impl Vhdx {
             bat,
             space: Space::new(shape.block_size(), len, next),
             stripes: (0..STRIPES).map(|_| RwLock::new(())).collect(),
-            pins: PinCounts::new(PIN_COUNTERS),
+            pins: PinCounts::of_file(PIN_COUNTERS, access),
             gate: FlushGate::default(),
             writer: Mutex::new(Writer::new(container.headers, container.ring, len)),
             started: Arc::default(),

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use uuid::Uuid;
 
+use super::bat::PAGE_LEN;
 use super::bat_pages::Dirty;
 use super::disk::Vhdx;
 use super::header::Headers;
@@ -185,7 +186,10 @@ impl Vhdx {
     pub(super) fn flush_if_backlogged(&self) -> Result<(), DiskError> {
         let (pages, freed) = self.bat.backlog();
         let pages = pages + self.bitmaps.backlog().0;
-        if pages < MAX_VHDX_DIRTY_PAGES && freed < MAX_VHDX_FREED {
+        if pages < MAX_VHDX_DIRTY_PAGES
+            && freed < MAX_VHDX_FREED
+            && !self.bat.cache.needs_flush(pages * PAGE_LEN)
+        {
             return Ok(());
         }
         self.gate.flush(|| self.flush_now())?;

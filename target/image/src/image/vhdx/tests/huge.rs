@@ -3,12 +3,15 @@
 use super::super::bat::Entry;
 use super::super::disk::Vhdx;
 use super::*;
-use crate::limits::MAX_VHDX_BAT_PAGES;
+use crate::image::table_cache::TableCache;
 
 const SIZE: u64 = 64 << 40;
+const CACHED: usize = 512;
 
 fn opened(file: &Arc<MemoryFile>) -> Vhdx {
-    Vhdx::open(Arc::clone(file) as Arc<dyn BlockFile>, Access::ReadWrite, &env(), &Lineage::none()).unwrap()
+    let mut disk = Vhdx::open(file.clone(), Access::ReadWrite, &env(), &Lineage::none()).unwrap();
+    disk.bat.cache = TableCache::separate(CACHED, 4096);
+    disk
 }
 
 #[test]
@@ -69,20 +72,18 @@ fn scattered_writes_keep_cache_bounded() {
     // 64 TiB of 1 MiB blocks needs 131072 pages of 512 entries. Write one block in each of 10000 pages.
     const STEP: u64 = 512 * MIB;
     let pages = 10_000;
-    assert!(pages > 2 * MAX_VHDX_BAT_PAGES as u64);
     let file = created(&options(SIZE, MIB));
     let disk = opened(&file);
     for page in 0..pages {
         write(&disk, page * STEP, &page.to_le_bytes().repeat(64));
-        if page % 512 == 0 {
-            assert!(disk.bat.resident() <= MAX_VHDX_BAT_PAGES + 1024, "{}", disk.bat.resident());
-        }
+        // Without an early flush, 1024 changed pages would be pinned.
+        assert!(disk.bat.resident() <= CACHED + CACHED / 4, "{}", disk.bat.resident());
     }
     disk.close().unwrap();
     let disk = opened(&file);
     for page in 0..pages {
         assert_eq!(read(&disk, page * STEP, 8), page.to_le_bytes());
     }
-    assert!(disk.bat.resident() <= MAX_VHDX_BAT_PAGES);
+    assert!(disk.bat.resident() <= CACHED);
     assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
