@@ -191,11 +191,71 @@ fn writes_fail_until_rescan_if_target_restarts_with_other_disk() {
 }
 
 #[test]
+fn login_appends_only_its_own_entries_and_they_survive_a_kill() {
+    let (folder, portal) = (Folder::new(), fixed_portal());
+    let record = folder.file(&format!("state/initiators-{}.json", portal.replace(':', "-")));
+    std::fs::create_dir(folder.file("state")).unwrap();
+    let start = |first: usize| {
+        let mut command = Command::new(PROGRAMS.target);
+        command.args([
+            "serve",
+            "--json",
+            "--listen",
+            &portal,
+            "--iqn",
+            IQN,
+            "--state",
+            &folder.name("state"),
+        ]);
+        for number in first..first + 16 {
+            command.args(["--disk", &folder.name(&format!("{number}.raw,size=1M"))]);
+        }
+        // One copy, so that a login waits for this one.
+        command.env("LUNKEEP_RUNTIME_DIR", "");
+        Target::start(command)
+    };
+    let login = |target: &Target, number: usize| {
+        let name = format!("iqn.2026-11.org.example:n{number}");
+        let mut peer = Peer::login_with(target.portal(), IQN, 1, &[("InitiatorName", &name)]).unwrap();
+        assert!(peer.is_ready(0));
+        peer
+    };
+    let target = start(0);
+    let mut before = Vec::new();
+    for number in 0..40 {
+        drop(login(&target, number));
+        let now = std::fs::read(&record).unwrap();
+        assert!(now.starts_with(&before) && now.len() < before.len() + 4096, "login {number}");
+        before = now;
+    }
+    // Each logout leaves stale entries, which would take 300 KB.
+    (0..200).for_each(|_| login(&target, 40).logout());
+    let len = record.metadata().unwrap().len();
+    assert!(len < 2 * before.len() as u64 + 100_000, "{len} bytes");
+    wait_until("the last session has ended", || {
+        PROGRAMS.ctl(&target, &["session", "list"]).to_string().find(":n40").is_none()
+    });
+    let _present = login(&target, 41);
+    target.kill();
+    let target = start(1);
+    for number in 0..43 {
+        let is_admitted = login(&target, number).write_blocks(0, 0, &[7; 512], 512).status == 0;
+        assert_eq!(is_admitted, [40, 42].contains(&number), "initiator {number}");
+    }
+}
+
+#[test]
 fn version_1_initiators_file_is_still_readable() {
+    for fixture in ["fixtures/known-disks-1.json", "fixtures/known-disks-1-appended.json"] {
+        refuses_write_after_start_with(fixture);
+    }
+}
+
+fn refuses_write_after_start_with(fixture: &str) {
     let (folder, portal) = (Folder::new(), fixed_portal());
     std::fs::create_dir(folder.file("state")).unwrap();
     let record = folder.file(&format!("state/initiators-{}.json", portal.replace(':', "-")));
-    std::fs::copy(lunkeep_tests::foreign::root().join("fixtures/known-disks-1.json"), record).unwrap();
+    std::fs::copy(lunkeep_tests::foreign::root().join(fixture), record).unwrap();
     let mut command = Command::new(PROGRAMS.target);
     command.args(["serve", "--json", "--listen", &portal, "--iqn", IQN, "--state", &folder.name("state")]);
     command.args(["--disk", &format!("{},size=1M", folder.name("new.raw"))]);

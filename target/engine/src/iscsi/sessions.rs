@@ -54,17 +54,25 @@ impl Sessions {
         Self { tables: Mutex::new(tables), next_nexus: AtomicU64::new(1), max, savers: Arc::default() }
     }
 
-    /// The disks last seen by each nexus that is logged in or may log in again.
-    pub(crate) fn known_disks(&self) -> KnownDisks {
+    /// How the disks last seen by each nexus that is logged in or may log in again differ from `known`. Unless
+    /// `seen` is `None`, `known` must have the result of the call that has set it.
+    pub(crate) fn known_disks(&self, known: &KnownDisks, seen: &mut Option<usize>) -> KnownDisks {
         let tables = self.tables.lock();
-        let (mut nexuses, present): (BTreeMap<_, _>, _) =
-            (tables.absent.iter().collect(), tables.by_key.clone());
+        let (absent, present) = (&tables.absent, tables.by_key.clone());
+        let all = || absent.keys().chain(known.nexuses.keys()).cloned().collect();
+        let mut keys = absent.changed_since(seen).unwrap_or_else(all);
+        keys.extend(present.keys().map(|(initiator, target)| node_name_of(initiator, target)));
+        let mut nexuses = BTreeMap::from_iter(keys.into_iter().map(|key| {
+            let disks = absent.get(&key).cloned().unwrap_or_default();
+            (key, disks)
+        }));
         drop(tables);
         for ((initiator, target), session) in &present {
             let seen = session.view.now();
             nexuses.insert(name_of(initiator, target), seen.known_disks());
             seen.add_to(nexuses.entry(node_name_of(initiator, target)).or_default());
         }
+        nexuses.retain(|key, disks| known.nexuses.get(key).unwrap_or(&Disks::new()) != disks);
         KnownDisks { nexuses }
     }
 
@@ -148,8 +156,9 @@ impl Sessions {
     pub(super) fn release_nexus(&self, session: &SessionHandle) {
         let seen = session.view.now();
         let mut tables = self.tables.lock();
-        let had_nexus = tables.by_key.extract_if(|_, present| present.nexus == session.nexus).count() > 0;
-        let (true, Some(target)) = (had_nexus, &session.target) else { return };
+        let key = tables.by_key.extract_if(|_, present| present.nexus == session.nexus).next();
+        let Some(((initiator, target), _)) = &key else { return };
+        tables.absent.touch(name_of(initiator, target));
         let node = node_name_of(&session.initiator, target);
         let mut disks = tables.absent.take(&node);
         let may_return = !session.has_left.load(Ordering::Relaxed);

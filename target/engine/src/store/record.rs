@@ -116,7 +116,7 @@ impl Replacer {
         record: &R,
     ) -> Result<(), StoreError> {
         let new = staging_path(path);
-        if self.spare == Spare::Unsynced {
+        if self.spare == Spare::Unsynced && len_of(files, &new).is_some() {
             self.spare = Spare::Unsafe;
             sync_folder_of(files, path)?;
             self.spare = Spare::Safe;
@@ -179,14 +179,16 @@ fn len_of(files: &impl Files, path: &Path) -> Option<usize> {
 /// [`StoreError::Damaged`] if the file is corrupt, [`StoreError::NewerVersion`] if its version is unknown, or
 /// [`StoreError::Host`] on an I/O error.
 pub fn load<R: Record>(files: &impl Files, path: &Path) -> Result<Option<R>, StoreError> {
-    let Some(bytes) = files.read(path).map_err(StoreError::host("read", path))? else { return Ok(None) };
-    match decode(&bytes) {
-        Ok(record) => Ok(Some(record)),
-        Err(Fault::Version(found)) => {
-            Err(StoreError::NewerVersion { path: path.into(), found, known: R::VERSION })
-        }
-        Err(Fault::Damaged(reason)) => Err(StoreError::Damaged { path: path.into(), reason }),
-    }
+    let bytes = files.read(path).map_err(StoreError::host("read", path))?;
+    bytes.map(|bytes| decode_file(path, &bytes)).transpose()
+}
+
+/// As [`decode`], with an error that names the file.
+pub(super) fn decode_file<R: Record>(path: &Path, bytes: &[u8]) -> Result<R, StoreError> {
+    decode(bytes).map_err(|fault| match fault {
+        Fault::Version(found) => StoreError::NewerVersion { path: path.into(), found, known: R::VERSION },
+        Fault::Damaged(reason) => StoreError::Damaged { path: path.into(), reason },
+    })
 }
 
 /// Whether `path` holds a complete record of any kind, with a valid checksum.

@@ -4,7 +4,7 @@
 //! returns to find another disk under a number may not use it until it has scanned that LUN again. A nexus
 //! that logs out voluntarily has no writes to resume, and is forgotten.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -25,6 +25,9 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Capacity of each saver thread's request queue, which fills if the thread hangs.
 const REQUESTS_MAX: usize = 4096;
+
+/// Changed entries that are listed by name. A saver thread that is further behind compares all entries.
+const CHANGES_MAX: usize = 1024;
 
 pub(crate) fn disk_of(unit: &Unit) -> u64 {
     let naa = unit.config.device.identity.naa.iter();
@@ -74,9 +77,31 @@ pub(crate) struct AbsentNexuses {
     by_nexus: HashMap<String, (u64, Disks)>,
     by_age: BTreeMap<u64, String>,
     disks: usize,
+    /// The keys of the latest changes, and the number of all changes.
+    changed: VecDeque<String>,
+    changes: usize,
 }
 
 impl AbsentNexuses {
+    /// Notes that the entry `key` may have changed.
+    pub(crate) fn touch(&mut self, key: String) {
+        if self.changed.len() == CHANGES_MAX {
+            self.changed.pop_front();
+        }
+        self.changed.push_back(key);
+        self.changes += 1;
+    }
+
+    /// The keys that may have changed since the call that has set `seen`. `None` if that is unknown.
+    pub(crate) fn changed_since(&self, seen: &mut Option<usize>) -> Option<Vec<String>> {
+        let first = self.changed.len().checked_sub(self.changes - seen.replace(self.changes)?)?;
+        Some(self.changed.range(first..).cloned().collect())
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &String> {
+        self.by_nexus.keys()
+    }
+
     pub(crate) fn keep(&mut self, key: String, disks: Disks) {
         self.take(&key);
         if disks.is_empty() {
@@ -96,6 +121,8 @@ impl AbsentNexuses {
     pub(crate) fn replace_disk(&mut self, old: u64, new: u64) {
         let disks = self.by_nexus.values_mut().flat_map(|(_, disks)| disks.values_mut());
         disks.filter(|disk| **disk == old).for_each(|disk| *disk = new);
+        self.changed.clear();
+        self.changes += 1;
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<&Disks> {
@@ -107,6 +134,7 @@ impl AbsentNexuses {
     }
 
     pub(crate) fn take(&mut self, key: &str) -> Disks {
+        self.touch(key.into());
         let Some((age, disks)) = self.by_nexus.remove(key) else { return Disks::new() };
         self.by_age.remove(&age);
         self.disks -= disks.len();

@@ -20,6 +20,9 @@ use crate::topology::known_disks::SaveRequest;
 /// immediately.
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// A file is rewritten once it has this many lines more than twice those in force.
+const STALE_LINES: usize = 4096;
+
 /// The stored record of which disk each initiator has seen under each LUN number. There is one copy per
 /// portal, so that the record is still found after a portal is removed from the configuration.
 pub(super) struct Record {
@@ -91,29 +94,37 @@ fn save_changes(
         .iter()
         .map(|path| KnownDisks::load(path).ok())
         .reduce(|one, other| one.filter(|one| other.as_ref() == Some(one)));
-    let (mut saved, mut version, mut is_last) = (common.flatten(), None, false);
+    let common = common.flatten();
+    let mut is_saved = common.is_some();
+    let mut known = common.unwrap_or_default();
+    // The length of the files, once this thread has written them. An earlier server may have left a torn end.
+    let mut lines = None;
+    let (mut seen, mut version, mut is_last) = (None, None, false);
     while !is_last {
         let first = requests.recv_timeout(INTERVAL).ok();
         let waiting: Vec<_> = first.into_iter().chain(requests.try_iter()).collect();
         is_last = !running.load(Ordering::SeqCst);
         // Other servers remove the oldest files, so write a removed one again, and leave a recent one at the end.
-        let is_due = |known: &mut KnownDisks| {
-            !known.nexuses.is_empty() && (is_last || !paths.iter().all(|path| path.exists()))
-        };
-        if saved.take_if(is_due).is_some() {
-            version = None;
+        if is_saved && !known.nexuses.is_empty() && (is_last || !paths.iter().all(|path| path.exists())) {
+            (is_saved, lines, version) = (false, None, None);
         }
         let now = Some(server.known_disks_version());
         if std::mem::replace(&mut version, now) == now && waiting.is_empty() && !is_last {
             continue;
         }
-        let known = server.known_disks();
-        if saved.as_ref() != Some(&known) {
-            let result = paths.iter().try_for_each(|path| known.save(path));
-            saved = result.is_ok().then_some(known);
-            if let Err(error) = result {
-                tracing::warn!(%error, "cannot record the disks that initiators have");
-                continue;
+        let changes = server.known_disks_changes(&known, &mut seen);
+        known.apply(changes.clone());
+        if !is_saved || !changes.nexuses.is_empty() {
+            lines = lines.map(|lines| lines + changes.lines());
+            lines = lines.filter(|lines| *lines <= 2 * known.lines() + STALE_LINES);
+            if lines.is_none() || !paths.iter().all(|path| changes.append(path).is_ok()) {
+                let result = paths.iter().try_for_each(|path| known.save(path));
+                is_saved = result.is_ok();
+                lines = is_saved.then(|| known.lines());
+                if let Err(error) = result {
+                    tracing::warn!(%error, "cannot record the disks that initiators have");
+                    continue;
+                }
             }
         }
         waiting.into_iter().for_each(SaveRequest::done);

@@ -175,7 +175,14 @@ impl ServerHandle {
     /// The disk that each initiator last saw under each LUN number.
     #[doc(hidden)]
     pub fn known_disks(&self) -> KnownDisks {
-        self.shared.sessions.known_disks()
+        self.known_disks_changes(&KnownDisks::default(), &mut None)
+    }
+
+    /// What to [apply](KnownDisks::apply) to `known` to get [`Self::known_disks`]. `seen` starts as `None`, and
+    /// limits later calls to the entries that may have changed.
+    #[doc(hidden)]
+    pub fn known_disks_changes(&self, known: &KnownDisks, seen: &mut Option<usize>) -> KnownDisks {
+        self.shared.sessions.known_disks(known, seen)
     }
 
     /// For each initiator that is logged in to `target`, the disk that it can use under each LUN number.
