@@ -1,8 +1,9 @@
 //! `lunkeep-target`: see `lunkeep_target::cli`.
 
-/// Use mimalloc, because its huge pages halve the cost of large reads (docs/reference/performance.md).
+use lunkeep_target::cli::allocator::Allocator;
+
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> std::process::ExitCode {
     lunkeep_target::cli::main()

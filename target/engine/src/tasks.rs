@@ -2,6 +2,7 @@
 //! kilobytes for every call site. Each costs an allocation or two, so they are not for every command.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::io;
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -10,6 +11,8 @@ use std::task::{Context, Poll};
 use std::thread;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinHandle};
 
 type Output = Box<dyn Any + Send>;
@@ -59,6 +62,40 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<thread::JoinHandle<()>> {
     let erased: Box<dyn FnOnce() + Send> = Box::new(work);
     thread::Builder::new().name(name.into()).spawn(erased)
+}
+
+thread_local! {
+    static IS_TRANSIENT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Declares the calling thread one of many that end with one operation. The program's allocator gives those no
+/// heap of their own.
+pub fn mark_transient() {
+    IS_TRANSIENT.set(true);
+}
+
+#[inline]
+pub fn is_transient() -> bool {
+    IS_TRANSIENT.get()
+}
+
+/// Like [`spawn_blocking`], whose threads never end, but on a transient thread if one can be started. The result
+/// is an error if `work` has panicked.
+pub fn spawn_transient<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
+    let (done, result) = oneshot::channel();
+    let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(done.send(work())));
+    // A failed spawn drops its closure, so the work is passed afterwards.
+    let (runtime, (sender, receiver)) = (Handle::current(), mpsc::channel::<Box<dyn FnOnce() + Send>>());
+    let run = move || {
+        mark_transient();
+        let _entered = runtime.enter();
+        receiver.into_iter().for_each(|work| work());
+    };
+    match spawn_thread("change", run) {
+        Ok(_) => drop(sender.send(work)),
+        Err(_) => drop(spawn_blocking(work)),
+    }
+    result
 }
 
 /// An unbounded channel between threads, for results that the receiver awaits with a timeout.

@@ -4,6 +4,7 @@
 //! is in `output`; the lower layers do the work.
 
 mod access_flags;
+pub mod allocator;
 mod backup;
 mod ceph_flags;
 mod ctl;

@@ -447,7 +447,9 @@ impl ServerHandle {
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
         // The blocking task owns the guard, so the change stays active until `work` finishes, even if this
         // future is dropped.
-        let worked = self.shared.tasks.spawn_blocking(move || {
+        let tracked = self.shared.tasks.token();
+        let worked = tasks::spawn_transient(move || {
+            let _tracked = tracked;
             let _maintenance = unit.health.maintenance();
             if change != MediumChange::Same {
                 unit.forget_content("got other content");
@@ -462,7 +464,7 @@ impl ServerHandle {
             let ended = guard.end(shape);
             (result, ended)
         });
-        let (result, ended) = worked.await.map_err(|error| failed(error.to_string()))?;
+        let (result, ended) = worked.await.map_err(|_| failed("the change has panicked".into()))?;
         let result = result.map_err(failed)?;
         let lun = format!("{target}/{number}");
         if !event.is_empty() {

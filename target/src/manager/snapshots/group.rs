@@ -31,9 +31,9 @@ use crate::volume::parallel::parallel_map;
 use crate::volume::rules::dependents::Dependents;
 use crate::volume::{host, space};
 
-/// Maximum number of LUNs in one snapshot transaction. All LUNs are processed at the same time, each on one
-/// of the runtime's 512 blocking threads.
-pub(in crate::manager) const LUNS_MAX: usize = 256;
+/// Maximum number of LUNs in one snapshot transaction. All LUNs are processed at the same time, each on a
+/// transient thread, and none resumes its I/O before the last has made its change.
+pub(in crate::manager) const LUNS_MAX: usize = 1024;
 
 /// A LUN that can have snapshots.
 pub(super) struct Member {

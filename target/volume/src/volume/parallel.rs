@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 
 use crate::limits::SIDE_BY_SIDE_MAX;
+use crate::tasks;
 
 /// Runs `work` on `items` in a bounded number of threads, and returns the results in order. The items do
 /// their I/O concurrently, and one hung item does not keep the others from running.
@@ -25,10 +26,14 @@ fn for_each_index(count: usize, work: &(dyn Fn(usize) + Sync)) {
             .take_while(|&index| index < count)
             .for_each(work);
     };
+    let help = || {
+        tasks::mark_transient();
+        run();
+    };
     std::thread::scope(|scope| {
         // Ignore spawn errors. The calling thread also processes items, so all work gets done regardless.
         let _ = (1..count.min(SIDE_BY_SIDE_MAX))
-            .try_for_each(|_| std::thread::Builder::new().spawn_scoped(scope, run).map(drop));
+            .try_for_each(|_| std::thread::Builder::new().spawn_scoped(scope, help).map(drop));
         run();
     });
 }

@@ -22,6 +22,7 @@ use crate::store::StoreError;
 use crate::store::snapshots::{Action, Catalog, FIRST_TRANSACTION, Pending};
 use crate::volume::error::VolumeError;
 use crate::volume::open::recovery::settle;
+use crate::volume::parallel::parallel_map;
 
 /// How long a paused LUN waits for the others. Initiators usually time out after 30 s.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -91,7 +92,11 @@ impl Transaction {
             Catalog { pending: Some(pending.clone()), ..volume.catalog.clone() }.save(&volume.image)?;
             Ok(Participant { transaction: self.clone(), pending })
         };
-        volumes.iter().map(prepare).collect()
+        // The others name the coordinator's catalog, so it must exist first.
+        let mut participants = Vec::from_iter(volumes.first().map(prepare).transpose()?);
+        let others = parallel_map(volumes.iter().skip(1).collect(), prepare);
+        participants.extend(others.into_iter().collect::<Result<Vec<_>, _>>()?);
+        Ok(participants)
     }
 
     /// Creates a transaction for `members` LUNs. `coordinator` is the first volume, whose catalog records the
@@ -108,7 +113,10 @@ impl Transaction {
         if matches!(outcome, Some(Outcome::InDoubt(_))) {
             return (outcome, Vec::new());
         }
-        let unsettled: Vec<_> = volumes.iter().filter_map(|volume| settle(&volume.image).err()).collect();
+        // The others read the coordinator's catalog, so it is not replaced meanwhile.
+        let settle = |volume: &&Volume| settle(&volume.image).err();
+        let mut unsettled = Vec::from_iter(volumes.first().and_then(settle));
+        unsettled.extend(parallel_map(volumes.iter().skip(1).collect(), settle).into_iter().flatten());
         if matches!(outcome, Some(Outcome::Committed)) && unsettled.is_empty() {
             // Ignore errors: a transaction ID that stays in the coordinator's catalog is harmless.
             drop(self.forget());
