@@ -8,6 +8,7 @@ mod inputs;
 mod job;
 mod optional;
 mod pair;
+mod scale;
 
 use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt as _, chown};

@@ -461,8 +461,16 @@ impl Settled {
     }
 
     fn store(&self, files: &impl Files) -> Result<(), StoreError> {
-        copy::write(files, &self.folder.path, &self.folder.identity)?;
-        copy::sync(files, &self.folder.path)
+        let folder = &*self.folder.path;
+        match copy::write(files, folder, &self.folder.identity) {
+            Ok(true) => return Ok(()),
+            Err(error) if error.is_full() && Found::read(files, folder)?.is_some() => {
+                tracing::warn!("{error}. The image is served with the existing state");
+            }
+            Err(error) => return Err(error),
+            Ok(false) => {}
+        }
+        copy::sync(files, folder)
     }
 }
 
@@ -475,17 +483,23 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 /// Creates a directory and its missing ancestors, durably.
 pub fn make_folder(files: &impl Files, path: &Path) -> Result<(), StoreError> {
+    if make_unsynced_folder(files, path)? { copy::sync(files, above(path)) } else { Ok(()) }
+}
+
+/// As [`make_folder`], but only the ancestors are durable. Returns whether `path` was missing.
+fn make_unsynced_folder(files: &impl Files, path: &Path) -> Result<bool, StoreError> {
     if path.is_dir() {
-        return Ok(());
+        return Ok(false);
     }
-    let above = path.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    make_folder(files, above)?;
+    make_folder(files, above(path))?;
     match std::fs::create_dir(path) {
-        Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => {}
-        Err(error) => return Err(StoreError::host("create the state directory", path)(error)),
-        Ok(()) => {}
+        Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => Ok(true),
+        made => made.map(|()| true).map_err(StoreError::host("create the state directory", path)),
     }
-    files.sync_folder(above).map_err(StoreError::host("sync", above))
+}
+
+fn above(path: &Path) -> &Path {
+    path.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 fn lock(folder: &Path, image: &Path) -> Result<File, StoreError> {

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use super::{ARRIVAL, BACKING, DEPARTURE, IDENTITY, LOCK, MOVED, READER};
+use super::{ARRIVAL, BACKING, DEPARTURE, IDENTITY, LOCK, MOVED, READER, above};
 use crate::store::error::StoreError;
 use crate::store::files::Files;
 use crate::store::identity::LunIdentity;
@@ -97,12 +97,19 @@ pub(super) fn set_reader(files: &impl Files, folder: &Path, is_reader: bool) -> 
     sync(files, folder)
 }
 
-pub(super) fn write(files: &impl Files, folder: &Path, identity: &LunIdentity) -> Result<(), StoreError> {
+/// Stores `identity`, and with the first one makes the name of `folder` durable. Returns whether it has changed.
+pub(super) fn write(files: &impl Files, folder: &Path, identity: &LunIdentity) -> Result<bool, StoreError> {
     let path = folder.join(IDENTITY);
-    if record::load(files, &path)?.as_ref() == Some(identity) {
-        return Ok(());
+    match record::load::<LunIdentity>(files, &path)? {
+        Some(stored) if stored == *identity => return Ok(false),
+        Some(_) => {}
+        None => match sync(files, above(folder)) {
+            // An administrator may have made `folder` in a directory that this user cannot read.
+            Err(StoreError::Host { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {}
+            synced => synced?,
+        },
     }
-    record::save(files, &path, identity)
+    record::save(files, &path, identity).map(|()| true)
 }
 
 pub(super) fn sync(files: &impl Files, folder: &Path) -> Result<(), StoreError> {

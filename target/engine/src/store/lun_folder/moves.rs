@@ -9,13 +9,13 @@ use super::aside::retire;
 use super::copy::{copy_state, remove, set_reader, sync, write};
 use super::migration::resolve;
 use super::place::{Found, StatePaths, is_same};
-use super::{DEPARTURE, LOCK, LUNS, ORIGINAL, READER, lock, make_folder};
+use super::{DEPARTURE, LOCK, LUNS, ORIGINAL, READER, lock, make_unsynced_folder};
 use crate::image::Access;
 use crate::store::error::StoreError;
 use crate::store::files::Files;
 use crate::store::identity::LunIdentity;
 
-/// A locked state directory. The identity of a new, writable LUN is not stored yet.
+/// A locked state directory. The identity of a writable LUN is not stored yet if it is new or has a new inode.
 pub(super) struct Locked {
     pub(super) folder: PathBuf,
     pub(super) identity: LunIdentity,
@@ -52,7 +52,8 @@ impl StatePaths<'_> {
     }
 
     pub(super) fn lock_folder(&self, files: &impl Files, folder: &Path) -> Result<File, StoreError> {
-        make_folder(files, folder)?;
+        // Storing the identity syncs the name, which a start does for all its LUNs concurrently.
+        make_unsynced_folder(files, folder)?;
         lock(folder, &self.image)
     }
 
@@ -66,6 +67,10 @@ impl StatePaths<'_> {
         let lock = self.lock_folder(files, folder)?;
         let reads = self.access == Access::ReadOnly;
         let identity = match Found::read(files, folder)? {
+            // At most the inode has changed, as by a snapshot.
+            Some(found) if !reads && !found.is_reader && found.image() == self.image => {
+                self.bind(found.identity)
+            }
             Some(found) => self.adopt(files, &found)?,
             None => {
                 let identity = self.new_identity(seed);
@@ -100,7 +105,7 @@ impl StatePaths<'_> {
                 tracing::warn!("{error}. The image is served with the existing state");
                 Ok(found.identity.clone())
             }
-            written => written.map(|()| identity),
+            written => written.map(|_| identity),
         }
     }
 

@@ -9,6 +9,7 @@ use crate::settings::lun::LunSettings;
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
 use crate::store::StateLocation;
+use crate::store::snapshots::Catalog;
 use crate::volume::formats;
 use crate::volume::images::{self, ImageError};
 use crate::volume::rules::dependents;
@@ -44,6 +45,13 @@ impl CreatedImage {
         };
         let golden = golden.map(|golden| golden.path);
         Ok(made.map(|key| Self { path, key, golden, state: state.clone(), older }))
+    }
+
+    /// Whether nothing is at `path`, not even the state or snapshots of an earlier disk.
+    pub(crate) fn is_vacant(path: &Path, state: &StateLocation) -> bool {
+        let name = real_name(path);
+        let mut places = states_of(&name, state).into_iter().chain([Catalog::path(&name), path.into()]);
+        places.all(|place| place.try_exists().is_ok_and(|exists| !exists))
     }
 
     /// Deletes the unused image and the state directories created for it. Does nothing if another process has

@@ -68,6 +68,18 @@ impl Opener<'_> {
             return Ok(lun);
         }
         let created = CreatedImage::make(&spec, settings, self.state, &self.parents)?;
+        self.load_new(settings, place, spec, &plan, created)
+    }
+
+    /// The rest of [`Self::commit`] for an image that was missing.
+    pub(super) fn load_new(
+        &mut self,
+        settings: &LunSettings,
+        place: &str,
+        spec: LunSpec,
+        plan: &Plan,
+        created: Option<CreatedImage>,
+    ) -> Result<StartingLun, PrepareError> {
         let load = || {
             self.seen.image(place, settings)?;
             let file = images::lock(&spec, |_| Ok::<_, ImageError>(()))?;
@@ -90,7 +102,7 @@ impl Opener<'_> {
                     );
                 }
             }
-            self.load(settings, place, spec, &plan, file)
+            self.load(settings, place, spec, plan, file)
         };
         match load() {
             Ok(lun) => Ok(StartingLun { created, ..lun }),
@@ -247,6 +259,10 @@ fn roll_back(created: Option<CreatedImage>, error: PrepareError) -> PrepareError
 }
 
 impl StartingLun {
+    pub(super) fn is_new_child(&self) -> bool {
+        self.created.is_some() && self.disk.chain_depth() > 1
+    }
+
     pub(super) fn close(&self) {
         log_close(&self.spec.path, self.disk.close());
     }

@@ -16,6 +16,7 @@ mod commit;
 pub mod duplicates;
 pub(super) mod inspect;
 pub(super) mod interrupted;
+mod missing;
 pub mod nbd;
 #[cfg(feature = "cli")]
 pub mod numbers;

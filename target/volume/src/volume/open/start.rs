@@ -10,6 +10,7 @@ use lunkeep_common::name::{IscsiName, TargetPort};
 use super::check::{images_of, parents_of, place_of, same_as_of};
 use super::commit::StartingLun;
 use super::duplicates::Seen;
+use super::missing::MissingImages;
 #[cfg(feature = "cli")]
 use super::numbers;
 #[cfg(feature = "cli")]
@@ -223,9 +224,11 @@ impl<'a> Start<'a> {
             }
             opened?;
         }
-        for (slot, lun) in deferred {
-            let opened = self.opener.open(lun, &place(slot)).map(|lun| starting.push((slot, lun)));
-            opened.or_else(|error| self.tolerate(slot, error))?;
+        let mut images = MissingImages::default();
+        for (at, &(slot, lun)) in deferred.iter().enumerate() {
+            let later = deferred[at + 1..].iter().map(|&(slot, lun)| (lun, place(slot)));
+            let opened = images.open(&mut self.opener, (lun, place(slot)), later);
+            opened.map(|lun| starting.push((slot, lun))).or_else(|error| self.tolerate(slot, error))?;
         }
         Ok(())
     }
