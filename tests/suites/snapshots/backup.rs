@@ -4,6 +4,7 @@ mod failures;
 mod fencing;
 mod goldens;
 mod history;
+mod many;
 mod one_disk;
 mod power_cuts;
 mod several_labs;

@@ -10,6 +10,7 @@
 //! * An image omits a range of its parent only if their contents were compared, or the server has vouched for
 //!   it: by tracking changes since that backup, or by the unchanged stamp of a golden image.
 
+mod batches;
 mod checksum;
 pub mod config;
 mod coordinator;
@@ -33,4 +34,4 @@ use std::ops::ControlFlow;
 
 /// A progress callback. It receives the step's name, the bytes done and the total bytes, and may cancel the
 /// command.
-pub type Observer<'a> = &'a dyn Fn(&str, u64, u64) -> ControlFlow<()>;
+pub type Observer<'a> = &'a (dyn Fn(&str, u64, u64) -> ControlFlow<()> + Sync);

@@ -1,4 +1,4 @@
-//! Power cuts at each sync of a backup, of the saving of the changed blocks, and of a restore in place. A power
+//! Power cuts at each sync of a backup, a prune, the saving of the changed blocks, and a restore in place. A power
 //! cut is a kill, after which an ext4 file system loses all that was not synced.
 
 use std::collections::BTreeSet;
@@ -122,6 +122,22 @@ fn backup_is_whole_or_absent_after_a_power_cut() {
         let verified = PROGRAMS.target_in(&lab.folder, "backup verify host/dir");
         assert!(verified.stdout.contains("DAMAGED"), "{verified}");
     }
+}
+
+#[test]
+fn kept_backup_is_whole_after_a_power_cut_in_prune() {
+    let Some(mut lab) = Lab::new(DISKS[1]) else { return };
+    at_each_sync(4, |step| {
+        lab.write();
+        lab.back_up();
+        let ended = succeeds(&lab.folder, "prune host/dir --keep 1", step);
+        lab.cut_power();
+        backup(&lab.folder, "verify host/dir");
+        backup(&lab.folder, "prune host/dir --keep 1");
+        let [number] = numbers(&lab.folder, "host/dir")[..] else { panic!("not one backup") };
+        lab.model.assert_in(&lab.folder, &format!("host/dir/{number}-a.vhdx"));
+        ended
+    });
 }
 
 #[test]

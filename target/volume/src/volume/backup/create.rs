@@ -18,9 +18,12 @@ use super::transfer::{Writer, receive};
 use super::verify::check_base;
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::volume::host;
+use crate::volume::parallel::parallel_map;
 
 /// The most files that a golden image is based on, which leaves room for the backups of its clones.
 const GOLDEN_DEPTH_MAX: usize = MAX_CHAIN_DEPTH / 2;
+/// Images that stay open to be synced together.
+const UNSYNCED_MAX: usize = 16;
 
 /// The result of `backup create`.
 #[derive(Serialize)]
@@ -124,6 +127,8 @@ enum Start<'a> {
     Full(String),
 }
 
+type Finish<'a> = Box<dyn FnOnce() -> Result<(SavedLun, Copied), BackupError> + Send + 'a>;
+
 struct Run<'a> {
     directory: &'a Directory,
     captured: &'a Captured,
@@ -153,9 +158,16 @@ impl<'a> Run<'a> {
             self.reader.select(index, scope.clone())?;
             plans.push((start, scope));
         }
-        let mut luns = Vec::new();
+        let (mut luns, mut unsynced) = (Vec::new(), Vec::new());
         for (index, (lun, (start, scope))) in captured.luns.iter().zip(plans).enumerate() {
-            luns.push(self.copy_lun((index, lun), start, &scope)?);
+            unsynced.push(self.copy_lun((index, lun), start, &scope)?);
+            if unsynced.len() == UNSYNCED_MAX || index + 1 == captured.luns.len() {
+                for finished in parallel_map(std::mem::take(&mut unsynced), |finish| finish()) {
+                    let (saved, copied) = finished?;
+                    self.manifest.luns.push(saved);
+                    luns.push(copied);
+                }
+            }
         }
         let report = |(golden, Progress { id, read, stored }): (&FrozenGolden, Progress)| {
             let file = self.directory.golden_path(&id?);
@@ -313,12 +325,13 @@ impl<'a> Run<'a> {
         Ok(self.goldens[index].id.insert(id).clone())
     }
 
+    /// Writes the image of a LUN. The result syncs it.
     fn copy_lun(
         &mut self,
-        (index, lun): (usize, &CapturedLun),
+        (index, lun): (usize, &'a CapturedLun),
         start: Start<'_>,
         scope: &Scope,
-    ) -> Result<Copied, BackupError> {
+    ) -> Result<Finish<'a>, BackupError> {
         let (directory, disk) = (self.directory, &lun.disk);
         let golden = lun.golden.map(|golden| self.copy_golden(golden)).transpose()?;
         let golden_path = golden.as_ref().map(|id| directory.golden_path(id));
@@ -356,19 +369,25 @@ impl<'a> Run<'a> {
             })?;
             Ok(inherit(writer, done..disk.size)?)
         })?;
-        self.manifest.luns.push(SavedLun {
-            disk: disk.clone(),
-            path: Some(lun.path.clone()),
-            format: lun.format,
-            token: Some(self.captured.token.clone()),
-            golden,
-            base: earlier.map(|earlier| earlier.number),
-            file: new.finish()?,
-            replacement: None,
-            _layer: None,
-        });
-        let stored = disk_usage(&partial(&path));
-        Ok(Copied { lun: disk.lun.clone(), file: path, mode, reason, size: disk.size, read, stored })
+        let (token, base) = (self.captured.token.clone(), earlier.map(|earlier| earlier.number));
+        Ok(Box::new(move || {
+            let saved = SavedLun {
+                disk: disk.clone(),
+                path: Some(lun.path.clone()),
+                format: lun.format,
+                token: Some(token),
+                golden,
+                base,
+                file: new.finish()?,
+                replacement: None,
+                _layer: None,
+            };
+            let stored = disk_usage(&partial(&path));
+            Ok((
+                saved,
+                Copied { lun: disk.lun.clone(), file: path, mode, reason, size: disk.size, read, stored },
+            ))
+        }))
     }
 }
 

@@ -9,7 +9,7 @@
 //! | `backup-N.damaged`, `golden-ID.damaged` | `verify` has found damage, so `create` checks these images before it builds on them |
 //! | `*.partial` | Incomplete. Without `backup-N.json`, `backup-N.json.partial` also marks the images of N as garbage. |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -217,8 +217,9 @@ impl Directory {
         write_record(&partial(&path), &manifest)?;
         for lun in &manifest.luns {
             let image = self.image_path(manifest.number, &lun.disk.name);
-            rename(&partial(&image), &image)?;
+            fs::rename(partial(&image), &image).map_err(at(&image))?;
         }
+        self.sync()?;
         let renamed = rename(&partial(&path), &path);
         // If the rename succeeded and only its sync failed, the backup exists. Add it to `backups`, so that
         // its golden images are kept.
@@ -236,11 +237,19 @@ impl Directory {
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, number: u64) -> Result<(), BackupError> {
-        let path = self.manifest_path(number);
-        rename(&path, &partial(&path))?;
-        self.backups.remove(&number);
+    /// Removes backups, in an order that a power cut keeps.
+    pub(super) fn remove(&mut self, numbers: &[u64]) -> Result<(), BackupError> {
+        for number in numbers {
+            let path = self.manifest_path(*number);
+            rename(&path, &partial(&path))?;
+            self.backups.remove(number);
+        }
         self.remove_garbage()
+    }
+
+    /// Makes all changes of names durable.
+    pub(super) fn sync(&self) -> Result<(), BackupError> {
+        HostFile::sync_folder_of(&self.path.join(SERIES)).map_err(at(&self.path))
     }
 
     /// Removes the incomplete files of failed or killed commands. The caller holds the write lock.
@@ -252,10 +261,12 @@ impl Directory {
         };
         let partials = || names.iter().filter_map(|name| Some((name, name.strip_suffix(PARTIAL)?)));
         let unfinished = partials().filter(|(_, whole)| !names.iter().any(|name| name == whole));
-        for number in unfinished.filter_map(|(_, whole)| manifest_number(whole)) {
-            names.iter().filter(|name| image_number(name) == Some(number)).try_for_each(remove)?;
-            drop(fs::remove_file(self.damage_marker(number)));
-            HostFile::sync_folder_of(&self.manifest_path(number)).map_err(at(&self.path))?;
+        let numbers = BTreeSet::from_iter(unfinished.filter_map(|(_, whole)| manifest_number(whole)));
+        if !numbers.is_empty() {
+            let is_garbage = |name: &&String| image_number(name).is_some_and(|it| numbers.contains(&it));
+            names.iter().filter(is_garbage).try_for_each(remove)?;
+            numbers.iter().for_each(|number| drop(fs::remove_file(self.damage_marker(*number))));
+            self.sync()?;
         }
         let is_ours = |whole| {
             manifest_number(whole).or_else(|| image_number(whole)).is_some()

@@ -2,19 +2,22 @@
 //! but its golden image. The copy has the same identity, so the image's children stay valid.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::num::NonZeroUsize;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::Observer;
-use super::directory::{Directory, Link, partial, rename};
+use super::batches::batches;
+use super::directory::{Directory, Link, partial};
 use super::error::{BackupError, at, named};
 use super::image::{self, NewImage};
-use super::manifest::{Checksum, Image, Manifest, SavedGolden, SavedLun};
+use super::manifest::{Checksum, Image, Manifest};
 use super::verify::Checker;
 use crate::backend::file::{HostFile, HostFileError, host_children};
 use crate::image::{Access, BlockFile, Format};
 use crate::volume::host::environment;
+use crate::volume::parallel::parallel_map;
 use crate::volume::rules::dependents::Dependents;
 
 /// Which backups to remove.
@@ -83,15 +86,16 @@ pub fn prune(
     // parents.
     let (later, first): (Vec<u64>, Vec<u64>) =
         removed.iter().rev().partition(|number| needed.contains(number));
-    first.into_iter().try_for_each(|number| directory.remove(number))?;
+    directory.remove(&first)?;
     for number in kept.iter().rev().map(|backup| backup.number) {
         // Read the manifest anew, as detaching a golden image changes all that list it.
         let backup = directory.backup(number)?.clone();
-        for image in backup.images().filter(|image| loses_base(*image)) {
-            detach(directory, &backup, image, observer).inspect_err(|_| drop(directory.remove_garbage()))?;
+        let images = backup.images().filter(|image| loses_base(*image));
+        for batch in batches(directory, &backup, images, |image| *image)? {
+            detach(directory, &backup, batch, observer).inspect_err(|_| drop(directory.remove_garbage()))?;
         }
     }
-    later.into_iter().try_for_each(|number| directory.remove(number))?;
+    directory.remove(&later)?;
     Ok(removed)
 }
 
@@ -130,66 +134,72 @@ fn check_unused(directory: &Directory, removed: &BTreeSet<u64>) -> Result<(), Ba
     Ok(())
 }
 
-/// Replaces the file of `image` with one that needs no other backup. Meanwhile, the manifests hold the checksums
+/// Replaces the files of `images` with ones that need no other backup. Meanwhile, the manifests hold the checksums
 /// of both files.
 fn detach(
     directory: &mut Directory,
     backup: &Manifest,
-    image: Image<'_>,
+    images: Vec<Image<'_>>,
     observer: Observer<'_>,
 ) -> Result<(), BackupError> {
-    let (backup_now, path) = (directory.backup(backup.number)?, directory.path_of(backup, image));
-    let chain = directory.chain(backup_now, image)?;
-    let golden = image.golden().map(|id| directory.golden_path(id));
-    let file = match &chain[..] {
-        // An interrupted `prune` has already replaced the file.
-        [own, parents @ ..] if parents.first().map(|parent| &parent.path) == golden.as_ref() => {
-            own.checksum.clone()
+    let built = parallel_map(images, |image| {
+        let path = directory.path_of(backup, image);
+        let chain = directory.chain(directory.backup(backup.number)?, image)?;
+        let golden = image.golden().map(|id| directory.golden_path(id));
+        // An interrupted `prune` may have replaced the file already.
+        if chain.get(1).map(|parent| &parent.path) == golden.as_ref() {
+            return Ok(Replacement { image, checksum: chain[0].checksum.clone(), pending: None });
         }
-        [] => return Ok(()),
-        [.., last] => {
-            let root = golden.as_ref().unwrap_or(&last.path);
-            let file = rebuild(&path, image, &chain, root, observer)?;
-            record(directory, backup.number, image, &file, false)?;
-            rename(&partial(&path), &path).map(|()| file)?
-        }
-    };
-    record(directory, backup.number, image, &file, true)
+        let root = golden.as_ref().unwrap_or(&chain[chain.len() - 1].path);
+        Ok(Replacement {
+            image,
+            checksum: rebuild(&path, image, &chain, root, observer)?,
+            pending: Some(path),
+        })
+    });
+    let mut new = built.into_iter().collect::<Result<Vec<_>, BackupError>>()?;
+    record(directory, backup.number, &new)?;
+    for path in new.iter_mut().filter_map(|it| it.pending.take()) {
+        fs::rename(partial(&path), &path).map_err(at(&path))?;
+    }
+    directory.sync()?;
+    record(directory, backup.number, &new)
 }
 
-/// Writes the checksum of the `new` file of `image` to each manifest that lists that image.
-fn record(
-    directory: &mut Directory,
-    number: u64,
-    image: Image<'_>,
-    new: &Checksum,
-    is_installed: bool,
-) -> Result<(), BackupError> {
-    let lists = |backup: &&Manifest| match image {
+/// The new file of an image.
+struct Replacement<'a> {
+    image: Image<'a>,
+    checksum: Checksum,
+    /// The image's path, until the new file has it.
+    pending: Option<PathBuf>,
+}
+
+/// Writes the checksums of the `new` files of backup `number` to each manifest that lists their images.
+fn record(directory: &mut Directory, number: u64, new: &[Replacement<'_>]) -> Result<(), BackupError> {
+    let lists = |backup: &Manifest, image| match image {
         Image::Lun(_) => backup.number == number,
         Image::Golden(golden) => backup.golden(&golden.id).is_some(),
     };
-    let (file, replacement) = match is_installed {
-        true => (new.clone(), None),
-        false => (image.checksums().0.clone(), Some(new.clone())),
-    };
-    for mut manifest in directory.intact().filter(lists).cloned().collect::<Vec<_>>() {
-        let (file, replacement) = (file.clone(), replacement.clone());
-        match image {
-            Image::Lun(lun) => {
-                if let Some(own) = manifest.luns.iter_mut().find(|own| own.disk.name == lun.disk.name) {
-                    *own = SavedLun {
-                        base: lun.base.filter(|_| !is_installed),
-                        file,
-                        replacement,
-                        ..lun.clone()
-                    };
+    let listing = directory.intact().filter(|backup| new.iter().any(|it| lists(backup, it.image)));
+    for mut manifest in Vec::from_iter(listing.cloned()) {
+        for Replacement { image, checksum, pending } in new {
+            let (file, replacement) = match pending {
+                None => (checksum.clone(), None),
+                Some(_) => (image.checksums().0.clone(), Some(checksum.clone())),
+            };
+            match *image {
+                Image::Lun(lun) => {
+                    let own = manifest.luns.iter_mut().find(|own| own.disk.name == lun.disk.name);
+                    if let Some(own) = own.filter(|_| manifest.number == number) {
+                        own.base = lun.base.filter(|_| pending.is_some());
+                        (own.file, own.replacement) = (file, replacement);
+                    }
                 }
-            }
-            Image::Golden(golden) => {
-                if let Some(own) = manifest.goldens.iter_mut().find(|own| own.id == golden.id) {
-                    let base = golden.base.clone().filter(|_| !is_installed);
-                    *own = SavedGolden { base, file, replacement, ..own.clone() };
+                Image::Golden(golden) => {
+                    if let Some(own) = manifest.goldens.iter_mut().find(|own| own.id == golden.id) {
+                        own.base = golden.base.clone().filter(|_| pending.is_some());
+                        (own.file, own.replacement) = (file, replacement);
+                    }
                 }
             }
         }

@@ -15,6 +15,7 @@ use lunkeep_common::claim_format::ClaimRecord;
 use serde::Serialize;
 use toml_edit::DocumentMut;
 
+use super::batches::batches;
 use super::directory::{Directory, make_private, names_in, partial, random_tag, rename, write_private};
 use super::error::{BackupError, at, damaged};
 use super::image::{self, NewImage};
@@ -29,6 +30,7 @@ use crate::store::lun_folder::saved::RestoredState;
 use crate::store::{LunFolder, Naa, StateLocation};
 use crate::volume::images::OpenImage;
 use crate::volume::open::recovery::claim_block;
+use crate::volume::parallel::parallel_map;
 
 /// How much a restore adds to the epoch in a LUN's claim record, on top of one per second since the backup.
 /// This skips the epochs that cluster nodes may have used on the original LUN in the meantime.
@@ -112,10 +114,13 @@ pub fn restore(
             rename(&partial(path), path)?;
         }
         let gap = epoch_gap(directory, backup)?;
-        for (lun, path) in luns.iter().zip(&images) {
+        let restore_lun = |(&lun, path): (&&SavedLun, &PathBuf)| {
             let (new, saved) = copy(Image::Lun(lun), backup.origin_of(lun).map(|golden| &golden.id), path)?;
             revive(&lun.disk, &saved, (&new.file, &new.path, &|| new.open()), path, (options.fencing, gap))?;
-            rename(&new.path, path)?;
+            rename(&new.path, path)
+        };
+        for batch in batches(directory, backup, luns.iter().zip(&images), |(lun, _)| Image::Lun(lun))? {
+            parallel_map(batch, restore_lun).into_iter().collect::<Result<(), _>>()?;
         }
         for (number, secret) in (1u32..).zip(&backup.config.secrets) {
             let path = to.join(config::SECRETS).join(number.to_string());

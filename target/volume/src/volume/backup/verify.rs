@@ -1,6 +1,6 @@
 //! Checks the images of backups against their manifests.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
@@ -35,11 +35,13 @@ pub(super) struct Checker<'a> {
     observer: Observer<'a>,
     /// The result for each file already read: a description of its damage, or `None` if it is intact.
     known: HashMap<PathBuf, Option<String>>,
+    /// The files that have been opened, if only as a parent.
+    opened: HashSet<PathBuf>,
 }
 
 impl<'a> Checker<'a> {
     pub(super) fn new(observer: Observer<'a>) -> Self {
-        Self { observer, known: HashMap::new() }
+        Self { observer, known: HashMap::new(), opened: HashSet::new() }
     }
 
     pub(super) fn backup(&mut self, directory: &Directory, number: u64) -> Result<(), BackupError> {
@@ -53,9 +55,10 @@ impl<'a> Checker<'a> {
         backup: &Manifest,
         lun: &SavedLun,
     ) -> Result<(), BackupError> {
-        for link in directory.chain(backup, Image::Lun(lun))? {
+        let chain = directory.chain(backup, Image::Lun(lun))?;
+        for link in &chain {
             if !self.known.contains_key(&link.path) {
-                let damage = match check(&link, self.observer) {
+                let damage = match check(link, self.observer) {
                     Err(error @ (BackupError::Interrupted | BackupError::Unchecked(_))) => return Err(error),
                     checked => checked.err().map(|error| error.to_string()),
                 };
@@ -66,8 +69,12 @@ impl<'a> Checker<'a> {
             }
         }
         // Opening checks that each parent is the one that its child was made from.
-        let opened = image::open(&directory.image_path(backup.number, &lun.disk.name));
-        opened.map(drop).map_err(|error| BackupError::Unchecked(error.into()))
+        let path = directory.image_path(backup.number, &lun.disk.name);
+        if !self.opened.contains(&path) {
+            image::open(&path).map_err(|error| BackupError::Unchecked(error.into()))?;
+            self.opened.extend(chain.into_iter().map(|link| link.path));
+        }
+        Ok(())
     }
 }
 
@@ -111,8 +118,9 @@ pub fn verify(
         return Err(BackupError::Absent { path: directory.path.clone(), number: only });
     }
     let (mut checker, mut backups) = (Checker::new(observer), Vec::new());
+    // The newest backup comes first, because opening it also opens the others of its chain.
     for (&number, manifest) in
-        directory.backups.iter().filter(|(own, _)| only.is_none_or(|only| only == **own))
+        directory.backups.iter().rev().filter(|(own, _)| only.is_none_or(|only| only == **own))
     {
         let mut errors = Vec::from_iter(manifest.as_ref().err().cloned());
         let mut damaged = manifest.is_err();
@@ -137,6 +145,7 @@ pub fn verify(
         }
         backups.push(Verdict { number, damaged, errors });
     }
+    backups.reverse();
     let series =
         directory.series().err().map(|error| format!("{error}; the next `backup create` replaces it"));
     let intact = series.is_none() && backups.iter().all(|backup| backup.errors.is_empty());
