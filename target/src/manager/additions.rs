@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use lunkeep_common::name::IscsiName;
 
 use super::changes::{BeginChangeError, Change, Scope};
@@ -15,6 +16,7 @@ use super::save::Saving;
 use super::state::Manager;
 use super::temporary::{Part, source_of};
 use crate::device::Properties;
+use crate::image::Disk as _;
 use crate::server::config::{PortalGroups, ReservationConfig, UnitConfig};
 use crate::settings::lun::LunSettings;
 use crate::settings::model::ServeSpec;
@@ -24,9 +26,13 @@ use crate::topology::target::LunConfig;
 use crate::volume::lun::PreparedLun;
 use crate::volume::open::PendingLun;
 use crate::volume::open::duplicates::refuse_duplicate_identity;
+use crate::volume::parallel::parallel_map;
 
 /// The folder in `tgtd`'s state directory whose files stand in for the media of drives that were made empty.
 pub(crate) const EMPTY_DRIVES: &str = "empty";
+
+/// Clones that one request creates at once. Each takes a thread.
+const PARALLEL_MAX: usize = 16;
 
 impl Manager {
     pub(crate) async fn add_lun(
@@ -64,23 +70,42 @@ impl Manager {
     ) -> Result<Vec<Named>, ApiError> {
         let (mut opened, mut changes, mut limits) = (BTreeMap::new(), Vec::new(), Vec::new());
         let opening = async {
-            for new in luns {
-                let image = lun_settings(new)?;
-                let (number, change) = self.begin_addition(target, new).await?;
-                changes.push(change);
-                limits.push((number, image.as_ref().map(LunSettings::io).unwrap_or_default()));
-                if let Some(image) = image.as_ref().filter(|_| !force) {
-                    self.numbers.check_before_creating(target, number, image).await?;
+            let mut rest = luns;
+            while !rest.is_empty() {
+                // Differencing disks mostly wait for syncs, so all but the first are made in parallel. That one
+                // recovers the golden image, and reveals an identifier that all would share.
+                let is_child =
+                    |first: &PendingLun| !first.lun().is_rbd() && first.lun().disk.chain_depth() > 1;
+                let width = if opened.values().next().is_some_and(is_child) { PARALLEL_MAX } else { 1 };
+                let batch;
+                (batch, rest) = rest.split_at(width.min(rest.len()));
+                let mut numbered = Vec::new();
+                for new in batch {
+                    let image = lun_settings(new)?;
+                    let (number, change) = self.begin_addition(target, new).await?;
+                    changes.push(change);
+                    limits.push((number, image.as_ref().map(LunSettings::io).unwrap_or_default()));
+                    if let Some(image) = image.as_ref().filter(|_| !force) {
+                        self.numbers.check_before_creating(target, number, image).await?;
+                    }
+                    numbered.push((number, new));
                 }
                 let logins = self.inventory.logins(target)?;
-                let lun = self.open((target, &logins), number, new, &opened).await?;
-                let disk = DiskId::of(lun.lun());
-                opened.insert(number, lun);
-                if !force {
-                    self.numbers.check_addition(target, number, disk).await?;
+                let opens =
+                    numbered.iter().map(|&(number, new)| self.open((target, &logins), number, new, &opened));
+                let results = join_all(Vec::from_iter(opens)).await;
+                let keep = |(&(number, _), lun): (&(u16, _), Result<_, _>)| {
+                    lun.map(|lun| drop(opened.insert(number, lun)))
+                };
+                // Keep all that have opened, also after a failure, so that they are given up.
+                Vec::from_iter(numbered.iter().zip(results).map(keep))
+                    .into_iter()
+                    .collect::<Result<(), _>>()?;
+                for (number, _) in numbered.into_iter().filter(|_| !force) {
+                    self.numbers.check_addition(target, number, DiskId::of(opened[&number].lun())).await?;
                 }
             }
-            Ok(())
+            Ok::<_, ApiError>(())
         };
         if let Err(refusal) = opening.await {
             opened.into_values().for_each(PendingLun::give_up);
@@ -164,10 +189,15 @@ impl Manager {
         let groups =
             self.inventory.targets().get(target).map(|own| own.portal_groups.clone()).unwrap_or_default();
         let adding = async {
-            self.keep_ports(target, &groups, new.values())?;
             let mut luns = self.inventory.luns_of(target);
-            let firsts = new.iter().filter(|(_, lun)| !luns.values().any(|other| Arc::ptr_eq(other, lun)));
-            firsts.for_each(|(number, lun)| drop(lun.keep_number(target, *number)));
+            let kept = parallel_map(new.iter().collect(), |(number, lun)| {
+                self.keep_ports(target, &groups, [lun])?;
+                if !luns.values().any(|other| Arc::ptr_eq(other, lun)) {
+                    lun.keep_number(target, *number);
+                }
+                Ok(())
+            });
+            kept.into_iter().collect::<Result<(), ApiError>>()?;
             luns.extend(new.clone());
             known::learn_disks(&self.server, &self.configuration.active(), target, &luns).await;
             self.history.record_export(target, &self.inventory.access(Some(target))?, luns).await?;

@@ -273,7 +273,12 @@ fn clone_count_that_fails_halfway_leaves_nothing() {
     lab.ctl("lun add taken.vhdx,size=4M --target db --number 3");
     let state = || (lab.images(), lab.snapshots(), std::fs::read(lab.folder.file("lab.toml")).unwrap());
     let before = state();
-    for (line, reason) in [("vm.vhdx --number 1", "has a LUN 3 already"), ("vm.vhdx,serial=one", "serial")] {
+    for (line, reason) in [
+        ("vm.vhdx --number 1", "has a LUN 3 already"),
+        ("vm.vhdx,serial=one", "serial"),
+        // The second clone is made in parallel with two that fail.
+        ("vm.vhdx --number 16382", "LUN numbers go from"),
+    ] {
         let error = lab.refused(&format!("lun clone db/0 {line} --count 4"), reason);
         assert!(error.contains("none of the clones was added") && state() == before, "{error}");
     }
