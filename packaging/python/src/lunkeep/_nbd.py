@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import io
 import os
 import socket
 import struct
@@ -85,8 +86,9 @@ class BlockDevice:
     def read(self, offset: int, length: int) -> bytes:
         """Return `length` bytes."""
         with self._connection(f"read of {length} bytes at {offset}") as client:
-            chunks = self._split(offset, length)
-            return b"".join(_request(client, _READ, 0, offset + at, count) for at, count in chunks)
+            content = io.BytesIO()  # Unlike `join`, this holds the data only once.
+            content.writelines(_request(client, _READ, 0, offset + at, n) for at, n in self._split(offset, length))
+            return content.getvalue()
 
     def write(self, offset: int, data: bytes, *, fua: bool = False) -> None:
         """Write `data`. It is durable only with `fua`, or after `flush`."""
