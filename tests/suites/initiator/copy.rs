@@ -243,6 +243,21 @@ fn offloaded_copy_is_redone_after_target_power_loss() {
     target.stop();
 }
 
+/// A later flush would succeed, although the data of the failed one may be lost.
+#[test]
+fn failed_flush_beside_the_writes_fails_the_copy() {
+    let folder = Folder::new();
+    let (source, disk) = (folder.name("source"), format!("{},size=24M", folder.name("a.raw")));
+    fs::write(&source, vec![7; 24 << 20]).unwrap();
+    let target = Target::serve(programs!(), ["--allow-faults", "--disk", &disk]);
+    programs!().ctl(&target, &["fault", "error", "3/0c/00", "--operation", "flush", "--times", "1"]);
+    let copy = || run_with_state(programs!(), &folder, &["copy", &source, &target.url(0)]);
+    let error = copy().expect_failure();
+    assert!(error.contains("copying from offset 0"), "{error}");
+    copy().expect_success();
+    assert_same(source.as_ref(), &folder.file("a.raw"));
+}
+
 #[test]
 fn read_does_not_wait_for_unresponsive_path() {
     let setup = Setup::new();

@@ -30,6 +30,7 @@ use super::{argument, output, size};
 use crate::block::io::is_restart;
 use crate::block::{BlockDevice, Cause, Event, Io, IoError};
 use crate::cli::argument::RedactingParser;
+use crate::limits::{CHUNK_LEN, PIPELINE_DEPTH};
 use checkpoint::Checkpoint;
 use destination::DestinationFile;
 use offload::{Offload, OffloadError};
@@ -38,6 +39,9 @@ use through::{ByteCounts, CopyError, Ends, Part};
 
 /// Bytes copied between two checkpoints. The destination is flushed before each.
 const CHECKPOINT_INTERVAL: u64 = 64 << 20;
+
+/// Bytes after which a copy through this host waits for a flush, if it has no checkpoints.
+const BATCH_LEN: u64 = 1 << 30;
 
 /// Number of device restarts that a copy tolerates.
 const RESTARTS_MAX: u32 = 16;
@@ -155,6 +159,9 @@ impl Endpoint {
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
+    // glibc would return the buffers of a copy to the kernel and fault them in again. Once it has freed a larger
+    // block, it keeps twice that much (mallopt(3), M_MMAP_THRESHOLD).
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(2 * PIPELINE_DEPTH * CHUNK_LEN as usize)));
     let destination = destination(arguments)?;
     let (source, source_file) = match &arguments.source {
         Location::Lun(url) => (Endpoint::Lun(arguments.open(url, &arguments.paths.paths).await?), None),
@@ -355,7 +362,8 @@ impl Copy {
         let (mut events, mut restarts) = (self.ends.destination.events(), 0);
         while at < self.part.len {
             bar.set_position(at);
-            let len = CHECKPOINT_INTERVAL.min(self.part.len - at);
+            let is_repeatable = self.checkpoint.is_some() || self.offload.is_some();
+            let len = if is_repeatable { CHECKPOINT_INTERVAL } else { BATCH_LEN }.min(self.part.len - at);
             let batch = Part { from: self.part.from + at, to: self.part.to + at, len };
             if at + len <= flushed {
                 match through::verify(&self.ends, batch, |bytes| bar.inc(bytes)).await {

@@ -46,40 +46,43 @@ pub(super) struct Part {
     pub(super) len: u64,
 }
 
-/// Copies `part` without flushing the destination. Calls `done` with the length of each completed piece.
+/// Copies `part`, which the caller must then flush. Calls `done` with the length of each completed piece.
 pub(super) async fn copy(
     ends: &Ends,
     part: Part,
     mut done: impl FnMut(u64),
 ) -> Result<ByteCounts, CopyError> {
     let mut counts = ByteCounts::default();
+    let mut count = |moved: ByteCounts| {
+        done(moved.data + moved.zeroes);
+        counts.add(moved);
+    };
     let mut pipeline = Pipeline::new();
-    let mut at = 0;
+    let (mut at, mut unflushed) = (0, 0);
     while at < part.len {
         for extent in extents(ends, part.from + at, part.len - at).await? {
             let mut left = extent.len.min(part.len - at);
             while left > 0 {
+                if unflushed >= FLUSH_INTERVAL {
+                    pipeline.push(flush(ends.clone()), &mut count).await?;
+                    unflushed = 0;
+                }
                 // Zeroing transfers no data, so it can use larger requests.
-                let most = if extent.kind == ExtentKind::Data { CHUNK_LEN.into() } else { ZEROES_LEN };
-                let len = left.min(most);
+                let is_data = extent.kind == ExtentKind::Data;
+                let len = left.min(if is_data { CHUNK_LEN.into() } else { ZEROES_LEN });
                 let piece = Part { from: part.from + at, to: part.to + at, len };
-                pipeline
-                    .push(copy_piece(ends.clone(), piece, extent.kind), &mut |moved: ByteCounts| {
-                        done(moved.data + moved.zeroes);
-                        counts.add(moved);
-                    })
-                    .await?;
+                pipeline.push(copy_piece(ends.clone(), piece, extent.kind), &mut count).await?;
                 (at, left) = (at + len, left - len);
+                unflushed += if is_data { len } else { 0 };
             }
         }
     }
-    pipeline
-        .finish(&mut |moved| {
-            done(moved.data + moved.zeroes);
-            counts.add(moved);
-        })
-        .await?;
+    pipeline.finish(&mut count).await?;
     Ok(counts)
+}
+
+async fn flush(ends: Ends) -> Result<ByteCounts, CopyError> {
+    ends.destination.submit(Io::Flush).await.map(|_| ByteCounts::default()).map_err(CopyError::Destination)
 }
 
 /// Reads `part` back from both devices and compares it.
@@ -94,6 +97,10 @@ pub(super) async fn verify(ends: &Ends, part: Part, mut done: impl FnMut(u64)) -
     }
     pipeline.finish(&mut |read| done(read.data)).await
 }
+
+/// Bytes of data after which a flush runs beside the next writes, so that the destination's storage works
+/// during the transfer.
+const FLUSH_INTERVAL: u64 = 16 << 20;
 
 /// Bytes per zeroing request.
 const ZEROES_LEN: u64 = 64 << 20;
