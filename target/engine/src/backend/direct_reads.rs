@@ -16,7 +16,7 @@ use crate::image::Extent;
 const LEN_MIN: usize = 128 << 10;
 
 /// With fewer requests in the backend, the device would idle without the kernel's read-ahead.
-pub(super) const DEPTH_MIN: usize = 4;
+const DEPTH_MIN: usize = 4;
 
 /// After a direct read at that depth, this many long reads may be direct at any depth. They also do not try the
 /// cache first, which would start read-ahead.

@@ -445,7 +445,7 @@ impl Connection {
         }
         match job.advance(&self.export) {
             Next::Nothing => {}
-            Next::Send(job) => self.submit(job),
+            Next::Send(job) => self.submit(*job),
             Next::Disconnect(done) => self.disconnect(done),
         }
     }

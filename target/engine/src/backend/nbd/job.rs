@@ -97,7 +97,7 @@ pub(super) struct Job {
 /// What remains to be done after a request has succeeded.
 pub(super) enum Next {
     Nothing,
-    Send(Job),
+    Send(Box<Job>),
     Disconnect(Completer<()>),
 }
 
@@ -242,7 +242,7 @@ impl Job {
     pub(super) fn advance(self, export: &Export) -> Next {
         let (offset, len) = (self.range.start, self.len());
         if self.part.end < self.range.end && !matches!(self.action, Action::Status { .. }) {
-            return Next::Send(self);
+            return Next::Send(self.into());
         }
         let synced = self.syncs(export);
         match self.action {
@@ -251,16 +251,13 @@ impl Job {
                 match (first_difference(&buffer, &expected.concat()), done) {
                     (Some(at), Done::Matched(done)) => done.complete(Ok(Some(at as u64))),
                     (_, done) => {
-                        return Next::Send(Self::new(
-                            offset,
-                            len,
-                            Action::Write { data: data.into(), fua, done },
-                        ));
+                        let write = Action::Write { data: data.into(), fua, done };
+                        return Next::Send(Self::new(offset, len, write).into());
                     }
                 }
             }
             Action::Write { fua: true, done, .. } if !synced => {
-                return Next::Send(Self::new(0, 0, Action::Flush { covers: 0, done }));
+                return Next::Send(Self::new(0, 0, Action::Flush { covers: 0, done }).into());
             }
             Action::Flush { done: Done::Disconnect(done), .. } => return Next::Disconnect(done),
             Action::Write { done, .. }
