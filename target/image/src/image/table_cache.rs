@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::limits::{MAX_TABLE_MEMORY, MIN_UNFLUSHED_TABLE_MEMORY};
 
-/// Pages that one miss examines at most. The second half are evicted even if they were used recently.
+/// Pages that one miss examines at most.
 const SCAN_MAX: usize = 128;
 
 /// The approximate size of the entries that describe a page, here and in its file's map.
@@ -59,12 +59,14 @@ impl TableCache {
         let owner = Arc::downgrade(owner);
         let Clock { pages, bytes } = &mut *self.clock.lock();
         *bytes += len + PAGE_OVERHEAD;
-        for step in 0..SCAN_MAX {
+        for _ in 0..SCAN_MAX {
             if *bytes <= self.limit {
                 break;
             }
             let Some((owner, page, len)) = pages.pop_front() else { break };
-            if owner.upgrade().is_none_or(|owner| owner.evict(page, step < SCAN_MAX / 2)) {
+            // Pages that are always in use must not let the cache grow.
+            let spares_used = *bytes <= self.limit + self.limit / 16;
+            if owner.upgrade().is_none_or(|owner| owner.evict(page, spares_used)) {
                 *bytes -= len + PAGE_OVERHEAD;
             } else {
                 pages.push_back((owner, page, len));

@@ -594,6 +594,16 @@ mod tests {
     }
 
     #[test]
+    fn pages_that_stay_in_use_are_bounded_too() {
+        let table = table();
+        for page in 0..PAGES {
+            (0..page).for_each(|used| _ = table.peek(used * PAGE_ENTRIES as u64));
+            scan(&table, page..page + 1);
+        }
+        assert!(table.resident() <= CACHED + CACHED / 16, "{}", table.resident());
+    }
+
+    #[test]
     fn eviction_does_not_wait_for_the_lock_of_another_file() {
         let hung = table();
         scan(&hung, 0..1);

@@ -84,6 +84,6 @@ fn scattered_writes_keep_cache_bounded() {
     for page in 0..pages {
         assert_eq!(read(&disk, page * STEP, 8), page.to_le_bytes());
     }
-    assert!(disk.bat.resident() <= CACHED);
+    assert!(disk.bat.resident() <= CACHED + CACHED / 16);
     assert_eq!(errors_and_leaks(&file), [""; 0]);
 }
