@@ -1,6 +1,7 @@
 //! A destination file. An existing file is replaced when the copy is complete, unless `--to-offset` asks to
 //! change a part of it.
 
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -88,6 +89,10 @@ impl DestinationFile {
     pub(super) fn device(&self) -> Result<Arc<dyn BlockDevice>, Failure> {
         let file = self.output.file().try_clone().map_err(|error| Failure::at(&self.path, error))?;
         Ok(Arc::new(FileDevice::new(file, self.len, false, self.identity.clone())))
+    }
+
+    pub(super) fn descriptor(&self) -> Option<Arc<File>> {
+        self.output.file().try_clone().ok().map(Arc::new)
     }
 
     /// Whether the file will be all zeroes when the copy starts.

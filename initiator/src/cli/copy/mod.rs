@@ -184,7 +184,12 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
         }
     };
     let zeroed = file.as_ref().is_some_and(DestinationFile::begins_empty);
-    let ends = Ends { source: source.device().clone(), destination: destination.device().clone(), zeroed };
+    let ends = Ends {
+        source: source.device().clone(),
+        destination: destination.device().clone(),
+        zeroed,
+        file: file.as_ref().and_then(DestinationFile::descriptor),
+    };
     let (checkpoint, offload) = prepare(arguments, &ends, part, (&source, &destination)).await?;
     file.as_mut().map_or(Ok(()), DestinationFile::begin)?;
     let mut copy = Copy { ends, part, offload, checkpoint, counts: ByteCounts::default() };
@@ -504,7 +509,12 @@ mod tests {
                 MemoryDevice::new(block_len, blocks).with(|geometry| geometry.identity = identity.into()),
             )
         };
-        Ends { source: device(source, "naa.a"), destination: device(destination, "naa.b"), zeroed: false }
+        Ends {
+            source: device(source, "naa.a"),
+            destination: device(destination, "naa.b"),
+            zeroed: false,
+            file: None,
+        }
     }
 
     #[test]
@@ -562,7 +572,8 @@ mod tests {
     #[test]
     fn overlapping_self_copy_is_rejected() {
         let one = MemoryDevice::new(512, 2048);
-        let ends = Ends { source: Arc::new(one.clone()), destination: Arc::new(one), zeroed: false };
+        let ends =
+            Ends { source: Arc::new(one.clone()), destination: Arc::new(one), zeroed: false, file: None };
         let refused = |from, to, len| check(&ends, Part { from, to, len }).is_err();
         assert!(refused(0, 512, 1024) && refused(512, 0, 1024) && refused(0, 0, 512));
         assert!(!refused(0, 1024, 1024));

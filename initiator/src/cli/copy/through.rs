@@ -1,10 +1,12 @@
 //! Copies through this host: data extents are read and written, and holes are zeroed.
 
+use std::fs::File;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use lunkeep_common::compare::is_zero;
-use tokio::task::JoinSet;
+use rustix::fs::{Advice, fadvise};
+use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::block::{BlockDevice, Extent, ExtentKind, Io, IoError};
 use crate::limits::{CHUNK_LEN, PIPELINE_DEPTH};
@@ -16,6 +18,8 @@ pub(super) struct Ends {
     pub(super) destination: Arc<dyn BlockDevice>,
     /// Unwritten parts of the destination are known to read as zero.
     pub(super) zeroed: bool,
+    /// The destination, if it is a file.
+    pub(super) file: Option<Arc<File>>,
 }
 
 /// Why a copy or its verification failed.
@@ -82,7 +86,12 @@ pub(super) async fn copy(
 }
 
 async fn flush(ends: Ends) -> Result<ByteCounts, CopyError> {
-    ends.destination.submit(Io::Flush).await.map(|_| ByteCounts::default()).map_err(CopyError::Destination)
+    ends.destination.submit(Io::Flush).await.map_err(CopyError::Destination)?;
+    if let Some(file) = ends.file {
+        // The next writes can then reuse these pages, instead of taking others from the cache.
+        drop(spawn_blocking(move || fadvise(file, 0, None, Advice::DontNeed)).await);
+    }
+    Ok(ByteCounts::default())
 }
 
 /// Reads `part` back from both devices and compares it.
@@ -226,7 +235,12 @@ mod tests {
     use crate::block::testing::MemoryDevice;
 
     fn ends(source: &MemoryDevice, destination: &MemoryDevice) -> Ends {
-        Ends { source: Arc::new(source.clone()), destination: Arc::new(destination.clone()), zeroed: false }
+        Ends {
+            source: Arc::new(source.clone()),
+            destination: Arc::new(destination.clone()),
+            zeroed: false,
+            file: None,
+        }
     }
 
     async fn write(device: &MemoryDevice, offset: u64, data: Vec<u8>) {
