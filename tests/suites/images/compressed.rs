@@ -254,6 +254,13 @@ fn decompression_fails_before_it_fills_the_file_system() {
         shell.ok(&format!(
             "lunkeep-target image convert a.raw.gz {to}; lunkeep-target image compare a.raw.gz {to}; rm {to}"
         ));
+        for (option, size) in [("", "20M"), (",size=1G", "1G")] {
+            shell.ok(&format!(
+                "lunkeep-target serve --listen 127.0.0.1:0 --disk {to},from=a.raw.gz{option} -- true
+                gzip -d < a.raw.gz > grown.raw; truncate -s {size} grown.raw
+                qemu-img compare -F raw {to} grown.raw; lunkeep-target image compare {to} grown.raw; rm -r {to}*"
+            ));
+        }
     }
     // 100 MiB of zeros fit, because they are stored as holes.
     shell.ok(&format!(

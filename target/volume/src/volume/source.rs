@@ -79,6 +79,16 @@ impl Source {
         }
     }
 
+    #[cfg(not(feature = "cli"))]
+    pub fn as_copy(
+        &self,
+        _: Format,
+        _: &crate::image::CreateOptions,
+        _: &Path,
+    ) -> Option<crate::backend::file::new_file::NewFile> {
+        None
+    }
+
     /// Returns the free-space check for a copy into `folder`. The check is active only if the source may be
     /// compressed, because the copy can then be larger than the source file.
     pub fn space(&self, folder: &Path) -> Space {

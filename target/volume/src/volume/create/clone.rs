@@ -55,7 +55,7 @@ impl Golden {
         if self.check_container(lun, parents)? {
             return Ok(None);
         }
-        let source = self.open(lun, parents).map_err(|reason| self.failed(lun, reason))?;
+        let source = self.open(lun, parents, None).map_err(|reason| self.failed(lun, reason))?;
         self.plan(lun, source.geometry(lun.logical_block))?;
         Ok(Some(source))
     }
@@ -85,7 +85,10 @@ impl Golden {
         if !self.check_container(lun, parents)? {
             child::recover_parent(&self.path).map_err(failed)?;
         }
-        let source = self.open(lun, parents).map_err(failed)?;
+        let has_defaults = lun.logical_block.or(physical_block).is_none()
+            && lun.create.is_none_or(|create| create.allocation == Allocation::Dynamic);
+        let copy = images::format_of_new(lun).ok().filter(|_| has_defaults);
+        let source = self.open(lun, parents, copy).map_err(failed)?;
         let geometry = source.geometry(lun.logical_block);
         let (format, mut options) = self.plan(lun, geometry)?;
         let physical = physical_block.unwrap_or(geometry.physical_block).max(geometry.logical_block);
@@ -106,9 +109,15 @@ impl Golden {
             .map_err(failed)?
             .1
         } else {
-            let new = NewFile::beside(&lun.path)?;
+            let unpacked =
+                source.as_copy(format, &CreateOptions { size: geometry.size, ..options }, &lun.path);
+            let is_filled = unpacked.is_some();
+            let new = unpacked.map_or_else(|| NewFile::beside(&lun.path), Ok)?;
             let file = new.file();
-            if !source.reflink(&file, format, &options).map_err(|error| self.failed(lun, error))? {
+            if is_filled {
+                let grown = format.resize(&(file.clone() as _), options.size, &environment());
+                grown.map_err(|error| self.failed(lun, error))?;
+            } else if !source.reflink(&file, format, &options).map_err(|error| self.failed(lun, error))? {
                 tracing::info!(%image, %golden, "copying the golden image");
                 source.copy(&file, format, &options).map_err(|error| self.failed(lun, error))?;
             }
@@ -141,9 +150,14 @@ impl Golden {
         }
     }
 
-    fn open(&self, lun: &LunSpec, parents: &Arc<ParentFolders>) -> Result<Source, VolumeError> {
+    fn open(
+        &self,
+        lun: &LunSpec,
+        parents: &Arc<ParentFolders>,
+        copy: Option<Format>,
+    ) -> Result<Source, VolumeError> {
         snapshots::refuse_deleted(&self.path)?;
-        let source = self.request(lun, parents).open(&mut logger(&lun.path))?;
+        let source = self.request(lun, parents).open_for(copy, &mut logger(&lun.path))?;
         if let DiskFormat::Builtin(format) = source.format {
             images::refuse_unrecovered_backing(&source.file, format, &source.lineage)?;
         }
@@ -235,7 +249,7 @@ impl Source {
     ) -> Result<(), Box<dyn std::error::Error>> {
         format.create(&**to, options, &HostEnvironment)?;
         let disk = format.open(to.clone(), Access::ReadWrite, &environment())?;
-        let mut space = self.space(folder_of(to.path()));
+        let mut space = self.space(folder_of(to.path())).writing_back(to);
         let mut write = |offset, data: &[u8]| {
             space.take(data.len())?;
             disk.write_at(&[IoSlice::new(data)], offset)
