@@ -3,6 +3,11 @@
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 
+use lunkeep_target::cli::allocator::Allocator;
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
+
 /// A program that starts another with the libraries of a newer Ceph, which need a newer libc.
 const LOADER: &str = "LUNKEEP_CEPH_LOADER";
 
