@@ -100,6 +100,9 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let unflushed = server.unflushed();
     let result = serve(arguments, &first, &more, server, &place, &mut signals).await;
     drop(place);
+    if signals.is_forced() {
+        return result;
+    }
     // Flush and log out even if `serve` failed, but exit with the error from `serve`. A failed logout after a
     // successful flush loses no data.
     let ended = end([first].into_iter().chain(more), unflushed, &mut signals).await;

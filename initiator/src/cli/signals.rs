@@ -1,8 +1,15 @@
 //! The signals that end a long-running command.
 
+use std::time::Duration;
+
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
 
 use super::failure::Failure;
+use super::output;
+
+/// How long a step of an exit may take before the user is told how to end it.
+const NOTE_AFTER: Duration = Duration::from_secs(2);
 
 /// SIGINT and SIGTERM.
 pub(super) struct Signals {
@@ -10,6 +17,8 @@ pub(super) struct Signals {
     terminate: tokio::signal::unix::Signal,
     /// A signal has been received.
     heard: bool,
+    /// A second signal has ended the orderly exit.
+    is_forced: bool,
 }
 
 impl Signals {
@@ -19,6 +28,7 @@ impl Signals {
             interrupt: of(SignalKind::interrupt())?,
             terminate: of(SignalKind::terminate())?,
             heard: false,
+            is_forced: false,
         })
     }
 
@@ -36,6 +46,15 @@ impl Signals {
         if !self.heard {
             self.next().await;
         }
-        self.next().await;
+        if timeout(NOTE_AFTER, self.next()).await.is_err() {
+            output::note("waiting for the target or a client; another signal exits at once, without a flush");
+            self.next().await;
+        }
+        self.is_forced = true;
+    }
+
+    /// Whether [`Self::second`] has returned, so that no further step may wait.
+    pub(super) const fn is_forced(&self) -> bool {
+        self.is_forced
     }
 }

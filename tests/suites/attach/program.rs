@@ -1,8 +1,11 @@
 //! The command line, output and exit codes of `attach`.
 
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::time::Duration;
 
+use lunkeep_common::nbd_wire::{Command, Request, option_request};
 use lunkeep_tests::process::TIMEOUT;
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, programs};
@@ -24,6 +27,33 @@ fn startup_json_describes_the_nbd_export() {
     assert_eq!(mode & 0o777, 0o600);
     attached.stop();
     target.stop();
+}
+
+#[test]
+fn second_signal_ends_the_wait_for_a_pending_write() {
+    let folder = Folder::new();
+    let target = serve(&folder, "disk.raw");
+    let mut attached = Attached::to(&folder, &target.url(0), &[]);
+    let mut client = UnixStream::connect(attached.socket()).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
+    // Fixed newstyle without zeroes, and NBD_OPT_EXPORT_NAME.
+    client.write_all(&[&[0, 0, 0, 3], &option_request(1, &[])[..]].concat()).unwrap();
+    client.read_exact(&mut [0; 18 + 10]).unwrap();
+    target.stop();
+    // The refusal of the empty read shows that the write has been accepted.
+    let request =
+        |command, len: u32| Request { flags: 0, command, cookie: len.into(), offset: 0, len }.encode();
+    client
+        .write_all(&[&request(Command::Write, 512)[..], &[1; 512], &request(Command::Read, 0)].concat())
+        .unwrap();
+    client.read_exact(&mut [0; 16]).unwrap();
+    let daemon = attached.daemon();
+    daemon.signal(Signal::INT);
+    daemon.wait_for_log("another signal exits at once");
+    daemon.signal(Signal::INT);
+    // The write itself fails only after a minute.
+    assert_eq!(daemon.wait(Duration::from_secs(30)).and_then(|status| status.code()), Some(6), "{daemon}");
+    assert_eq!(daemon.log().matches("stopped by a second signal").count(), 1, "{daemon}");
 }
 
 #[test]
