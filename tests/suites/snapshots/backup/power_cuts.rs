@@ -176,12 +176,14 @@ fn power_cut_leaves_the_old_or_the_restored_disk() {
         for disk in report::sample(DISKS, 2, 0) {
             let Some(mut lab) = Lab::new(disk) else { return };
             let (saved, mut outcomes) = (lab.model.bytes.clone(), BTreeSet::new());
+            let (image, _) = disk.split_once(',').unwrap();
             at_each_sync(4, |step| {
                 // The next backup must not trust a map from before the restore.
                 lab.write();
                 lab.back_up();
                 let socket = lab.target().socket();
-                let line = format!("restore host/dir --backup 1 --force --in-place a --socket {socket}");
+                let line =
+                    format!("restore host/dir --backup 1 --force --in-place {image} --socket {socket}");
                 if victim.contains("without") {
                     lab.stop();
                 }
