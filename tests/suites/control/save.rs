@@ -347,6 +347,28 @@ fn only_restrictions_apply_while_the_file_is_invalid() {
     assert_only_restrictions_apply(serve(), damage, repair, "cannot save to");
 }
 
+#[test]
+fn deleted_entry_is_no_restriction_if_a_wider_rule_takes_over() {
+    for (own, wider, is_restriction) in [
+        ("allow A --lun 0", "others allow", false),
+        ("allow A --lun 0", "others read-only", false),
+        ("allow A --read-only", "allow --from 127.0.0.0/8", false),
+        ("allow A", "others read-only", true),
+        ("allow A", "allow --from 127.0.0.0/8 --lun 0", true),
+        ("allow A --lun 0", "allow B", true),
+    ] {
+        let served = serve();
+        ctl(&served, &format!("access {own}"));
+        ctl(&served, &format!("access {wider}"));
+        served.folder.write("lab.toml", saved_text(&served) + "[[half");
+        let before = ctl(&served, "access show");
+        let reason = if is_restriction { "the restriction is in force" } else { "nothing was changed" };
+        assert_refused(&served, "access revoke A --force", reason);
+        assert_eq!(ctl(&served, "access show") != before, is_restriction, "{own}; {wider}");
+        served.target.stop();
+    }
+}
+
 /// A server whose `lab.toml` is a link to a file on a file system of its own.
 fn serve_from_mount() -> Option<(Served, Mount)> {
     let folder = Folder::new();

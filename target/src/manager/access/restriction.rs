@@ -4,37 +4,46 @@ use crate::settings::access::AccessRules;
 use crate::settings::spec::Authentication;
 use crate::topology::access::{Entry, Grant, Others, ReadOnly, Selector};
 
-/// Whether `new` grants nothing that `old` denies. May say no where entries overlap. A removed entry counts as a
-/// restriction, since no removal widens access.
+/// Whether `new` grants nothing that `old` denies. May say no where entries overlap.
 pub(super) fn is_within(new: &AccessRules, old: &AccessRules) -> bool {
-    let rank = |rules: &AccessRules| match rules.others_in_force() {
-        Others::Deny => 0,
-        Others::ReadOnly => 1,
-        Others::Allow | Others::Unset => 2,
+    let fits = |narrow: &Entry<Authentication>, wide: &Entry<Authentication>| {
+        let login = narrow.authentication.as_ref().unwrap_or(&new.authentication);
+        grants_less(&narrow.grant, &wide.grant)
+            && admits_fewer(login, wide.authentication.as_ref().unwrap_or(&old.authentication))
     };
     let entry_is_within = |(selector, entry): (&Selector, &Entry<Authentication>)| {
-        let login = entry.authentication.as_ref().unwrap_or(&new.authentication);
-        let fits = |wide: &Entry<Authentication>| {
-            grants_less(&entry.grant, &wide.grant)
-                && admits_fewer(login, wide.authentication.as_ref().unwrap_or(&old.authentication))
-        };
         if let Some(before) = old.entries.get(selector) {
-            return fits(before);
+            return fits(entry, before);
         }
-        let read_only = if rank(old) == 1 { ReadOnly::All } else { ReadOnly::NONE };
         let may_overlap =
             |name: &Option<_>| name.is_none() || selector.name.is_none() || *name == selector.name;
-        rank(old) > 0
-            && fits(&Entry { grant: Grant { luns: None, read_only }, authentication: None })
-            && old.entries.iter().all(|(other, entry)| !may_overlap(&other.name) || fits(entry))
+        entry_of_others(old).is_some_and(|others| fits(entry, &others))
+            && old.entries.iter().all(|(other, wide)| !may_overlap(&other.name) || fits(entry, wide))
     };
+    // The logins of a deleted entry fall to the less specific rules.
+    let deletion_is_within = |(selector, entry): (&Selector, &Entry<Authentication>)| {
+        new.entries.contains_key(selector)
+            || entry_of_others(new).is_none_or(|others| fits(&others, entry))
+                && new.entries.iter().all(|(other, next)| !other.underlies(selector) || fits(next, entry))
+    };
+    let is_closed = new.others_in_force() == Others::Deny;
     // The first rule may open a target to other hosts.
-    (old.has_rule() || rank(new) == 0 && new.entries.is_empty())
-        && rank(new) <= rank(old)
+    (old.has_rule() || is_closed && new.entries.is_empty())
+        && entry_of_others(new).is_none_or(|now| entry_of_others(old).is_some_and(|was| fits(&now, &was)))
         && new.one_port_per_name == old.one_port_per_name
         && new.sources.is_within(&old.sources)
-        && (rank(new) == 0 || admits_fewer(&new.authentication, &old.authentication))
         && new.entries.iter().all(entry_is_within)
+        && old.entries.iter().all(deletion_is_within)
+}
+
+/// What an initiator without an entry gets.
+fn entry_of_others(rules: &AccessRules) -> Option<Entry<Authentication>> {
+    let read_only = match rules.others_in_force() {
+        Others::Deny => return None,
+        Others::ReadOnly => ReadOnly::All,
+        Others::Allow | Others::Unset => ReadOnly::NONE,
+    };
+    Some(Entry { grant: Grant { luns: None, read_only }, authentication: None })
 }
 
 fn admits_fewer(new: &Authentication, old: &Authentication) -> bool {

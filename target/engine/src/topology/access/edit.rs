@@ -142,7 +142,8 @@ impl<A: Clone + PartialEq + Authenticates> Rules<A> {
 
 impl Selector {
     /// Whether this selector is less specific than `other` for some login that matches both.
-    fn underlies(&self, other: &Self) -> bool {
+    #[doc(hidden)]
+    pub fn underlies(&self, other: &Self) -> bool {
         let mut pairs = self.from.iter().flat_map(|own| other.from.iter().map(move |theirs| (*own, *theirs)));
         if self.name == other.name {
             return self.from.is_empty() || pairs.any(|(own, theirs)| own.contains(theirs));
