@@ -303,8 +303,7 @@ const MESSAGE_LEN_MAX: usize = 1024;
 
 /// Truncates `text` to at most `len` bytes, at a character boundary.
 fn cut(text: &str, len: usize) -> &str {
-    let end = (0..=len.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
-    text.get(..end.unwrap_or(0)).unwrap_or_default()
+    text.get(..text.floor_char_boundary(len)).unwrap_or_default()
 }
 
 /// Appends a string with a 32-bit length prefix.

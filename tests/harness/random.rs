@@ -53,7 +53,7 @@ impl Random {
 /// Fixed seeds make a quick run depend only on the change under test; long runs use new ones to find rare
 /// bugs.
 #[must_use]
-#[expect(clippy::print_stdout, reason = "the test runner shows it when the test fails")]
+#[allow(clippy::print_stdout, reason = "the test runner shows it when the test fails")]
 pub fn seed(test: &str) -> u64 {
     let given = std::env::var("LUNKEEP_SEED").ok().and_then(|s| s.parse().ok());
     let seed = given.unwrap_or_else(|| if full() { new_seed() } else { own_seed(test) });

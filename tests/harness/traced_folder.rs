@@ -558,7 +558,7 @@ fn strings(arguments: &str) -> Vec<Vec<u8>> {
     let quoted = arguments.split('"').skip(1).step_by(2);
     quoted
         .map(|text| {
-            let digits = text.as_bytes().chunks_exact(4).filter_map(|byte| byte.get(2..));
+            let digits = text.as_bytes().as_chunks::<4>().0.iter().filter_map(|byte| byte.get(2..));
             digits.filter_map(|two| u8::from_str_radix(std::str::from_utf8(two).ok()?, 16).ok()).collect()
         })
         .collect()

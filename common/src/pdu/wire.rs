@@ -14,7 +14,7 @@ use crate::limits::{AHS_LEN_MAX, DATA_SEGMENT_LEN_MAX};
 /// An encoded PDU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WirePdu {
-    head: SmallVec<[u8; BHS_LEN + DIGEST_LEN]>,
+    head: SmallVec<u8, { BHS_LEN + DIGEST_LEN }>,
     data: Bytes,
     tail: Tail,
 }
@@ -80,15 +80,15 @@ impl<H: Header> Pdu<H> {
         let [.., l0, l1, l2] = len.to_be_bytes();
         let mut bhs = self.header.to_bhs();
         bhs[4..8].copy_from_slice(&[ahs_words, l0, l1, l2]);
-        let mut head = SmallVec::from_slice(&bhs);
+        let mut head = SmallVec::from(&bhs);
         if ahs_len > 0 {
             let mut segments = BytesMut::with_capacity(ahs_len);
             self.ahs.iter().for_each(|segment| segment.encode_into(&mut segments));
-            head.extend_from_slice(&segments);
+            head.extend(&segments);
         }
         if digests.header {
             let digest = crc32c(&head).to_wire();
-            head.extend_from_slice(&digest);
+            head.extend(&digest);
         }
         let tail = if digests.data && len > 0 { Tail::with_digest(&self.data) } else { Tail::of(len) };
         Ok(WirePdu { head, tail, data: self.data.clone() })

@@ -84,8 +84,8 @@ impl StandardInquiry {
         out[8..16].copy_from_slice(&ascii_field::<8>(&self.vendor));
         out[16..32].copy_from_slice(&ascii_field::<16>(&self.product));
         out[32..36].copy_from_slice(&ascii_field::<4>(&self.revision));
-        for (field, version) in out[58..74].chunks_exact_mut(2).zip(&self.versions) {
-            field.copy_from_slice(&version.to_be_bytes());
+        for (field, version) in out[58..74].as_chunks_mut::<2>().0.iter_mut().zip(&self.versions) {
+            *field = version.to_be_bytes();
         }
         out
     }

@@ -50,7 +50,7 @@ pub fn decode(bytes: &[u8]) -> Option<Vec<LbaStatus>> {
     let stated = usize::try_from(u32_at(bytes, 0)?).unwrap_or(usize::MAX).checked_sub(4)?;
     let body = bytes.get(HEADER_LEN..)?;
     let body = body.get(..body.len().min(stated))?;
-    let descriptor = |bytes| {
+    let descriptor = |bytes: &[u8; DESCRIPTOR_LEN]| {
         let status = match u8_at(bytes, 12)? & 0x0f {
             1 => ProvisioningStatus::Deallocated,
             2 => ProvisioningStatus::Anchored,
@@ -58,7 +58,7 @@ pub fn decode(bytes: &[u8]) -> Option<Vec<LbaStatus>> {
         };
         Some(LbaStatus { lba: u64_at(bytes, 0)?, blocks: u32_at(bytes, 8)?, status })
     };
-    Some(body.chunks_exact(DESCRIPTOR_LEN).filter_map(descriptor).collect())
+    Some(body.as_chunks::<DESCRIPTOR_LEN>().0.iter().filter_map(descriptor).collect())
 }
 
 #[cfg(test)]

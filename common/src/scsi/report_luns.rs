@@ -1,6 +1,6 @@
 //! REPORT LUNS data (SPC-4 §6.33).
 
-use super::bytes::{u32_at, u64_at};
+use super::bytes::u32_at;
 use super::lun::Lun;
 
 /// SELECT REPORT of SPC-4 table 287.
@@ -46,7 +46,7 @@ pub fn decode(bytes: &[u8]) -> Option<(Vec<Lun>, u32)> {
     let body = bytes.get(8..)?;
     let stated = usize::try_from(len).unwrap_or(usize::MAX);
     let body = body.get(..body.len().min(stated))?;
-    Some((body.chunks_exact(8).filter_map(|lun| u64_at(lun, 0)).map(Lun).collect(), len))
+    Some((body.as_chunks::<8>().0.iter().map(|lun| Lun(u64::from_be_bytes(*lun))).collect(), len))
 }
 
 #[cfg(test)]

@@ -32,8 +32,10 @@ pub fn decode(list: &[u8]) -> Result<Vec<UnmapDescriptor>, TooShort> {
         return Err(TooShort(list.len()));
     };
     let body = body.get(..body.len().min(stated.into())).unwrap_or_default();
-    let descriptor = |bytes| Some(UnmapDescriptor { lba: u64_at(bytes, 0)?, blocks: u32_at(bytes, 8)? });
-    Ok(body.chunks_exact(DESCRIPTOR_LEN).filter_map(descriptor).collect())
+    let descriptor = |bytes: &[u8; DESCRIPTOR_LEN]| {
+        Some(UnmapDescriptor { lba: u64_at(bytes, 0)?, blocks: u32_at(bytes, 8)? })
+    };
+    Ok(body.as_chunks::<DESCRIPTOR_LEN>().0.iter().filter_map(descriptor).collect())
 }
 
 /// Encodes a parameter list. `None` for more than 4095 descriptors, which would overflow the length field.

@@ -254,7 +254,7 @@ pub const RESTART_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum delay before a node retries a resource group that has failed there, unless `retry_after` is
 /// longer.
-pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
+pub const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 
 /// Bytes per line of resource output. Longer lines are split.
 pub const OUTPUT_LINE_MAX: usize = 4096;
@@ -267,7 +267,7 @@ pub const GUARD_LINES_MAX: usize = 1024;
 pub const AGENT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
 
 /// Upper bound for timeouts taken from an OCF agent's metadata, equal to the longest configurable timeout.
-pub const ADVERTISED_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+pub const ADVERTISED_TIMEOUT_MAX: Duration = Duration::from_hours(24);
 
 /// After a `monitor` command fails, how long the daemon waits to learn whether the group's I/O was paused.
 /// Well above the 3 s in which a session detects an unresponsive target.

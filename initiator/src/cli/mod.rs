@@ -142,7 +142,6 @@ impl Command {
 }
 
 /// Runs `lunkeep-initiator` with the process's arguments. An invalid command line exits with [`Exit::Usage`].
-#[must_use]
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse().map_err(argument::without_secrets) {
         Ok(cli) => cli,

@@ -7,15 +7,15 @@
 #![expect(unsafe_code, reason = "an allocator has no safe interface")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::ffi::c_void;
 
 use mimalloc::MiMalloc;
 
 use crate::tasks;
 
-// SAFETY: mimalloc.h declares it so. It accepts any address, and only looks it up in the page map.
-unsafe extern "C" {
-    safe fn mi_is_in_heap_region(address: *const c_void) -> bool;
+#[inline]
+fn is_mimalloc(block: *const u8) -> bool {
+    // SAFETY: it accepts any address, and only looks it up in the page map.
+    unsafe { mimalloc::sys::mi_any_heap_contains(block.cast()) }
 }
 
 #[derive(Debug)]
@@ -39,17 +39,17 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        let is_mimalloc = mi_is_in_heap_region(block.cast());
         // SAFETY: as above.
-        unsafe { if is_mimalloc { MiMalloc.dealloc(block, layout) } else { System.dealloc(block, layout) } }
+        unsafe {
+            if is_mimalloc(block) { MiMalloc.dealloc(block, layout) } else { System.dealloc(block, layout) }
+        }
     }
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, len: usize) -> *mut u8 {
-        let is_mimalloc = mi_is_in_heap_region(block.cast());
         // SAFETY: as above.
         unsafe {
-            if is_mimalloc {
+            if is_mimalloc(block) {
                 MiMalloc.realloc(block, layout, len)
             } else {
                 System.realloc(block, layout, len)
@@ -74,15 +74,15 @@ mod tests {
     /// Grows and frees a block from `allocate`, and returns whether mimalloc has held it.
     fn free(address: usize) -> bool {
         let block: *mut u8 = std::ptr::with_exposed_provenance_mut(address);
-        let is_mimalloc = mi_is_in_heap_region(block.cast());
+        let was_mimalloc = is_mimalloc(block);
         // SAFETY: each block is used with its layout, and not after it is passed back.
         unsafe {
             block.write(7);
             let block = Allocator.realloc(block, SMALL, LARGE.size());
-            assert_eq!((block.read(), mi_is_in_heap_region(block.cast())), (7, is_mimalloc));
+            assert_eq!((block.read(), is_mimalloc(block)), (7, was_mimalloc));
             Allocator.dealloc(block, LARGE);
         }
-        is_mimalloc
+        was_mimalloc
     }
 
     #[tokio::test]

@@ -56,7 +56,6 @@ fn command() -> clap::Command {
 }
 
 /// Runs `lunkeep-target` with the process's arguments. A wrong command line ends with exit code 2.
-#[must_use]
 pub fn main() -> ExitCode {
     let status = run();
     crate::ceph::exit_if_loaded(status);

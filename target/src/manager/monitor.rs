@@ -34,7 +34,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const RESTART_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long to wait for I/O to drain from a disk that has to be dropped.
-const DETACH_TIMEOUT: Duration = Duration::from_secs(3600);
+const DETACH_TIMEOUT: Duration = Duration::from_hours(1);
 
 impl Manager {
     /// Starts the health monitor.

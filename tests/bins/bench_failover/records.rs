@@ -34,8 +34,9 @@ impl Tag {
     /// The tag in each block of the ring.
     pub(crate) fn all(disk: &[u8]) -> impl Iterator<Item = Self> {
         let word = |bytes: &[u8]| u32::from_be_bytes(bytes.try_into().expect("four bytes"));
-        let tag = move |block: &[u8]| Self { epoch: word(&block[..4]), number: word(&block[4..8]) };
-        disk.chunks_exact(BLOCK_LEN).take(BLOCKS).map(tag)
+        let tag =
+            move |block: &[u8; BLOCK_LEN]| Self { epoch: word(&block[..4]), number: word(&block[4..8]) };
+        disk.as_chunks::<BLOCK_LEN>().0.iter().take(BLOCKS).map(tag)
     }
 }
 
@@ -57,8 +58,8 @@ impl Answer {
         value.to_be_bytes()
     }
 
-    fn of(bytes: &[u8]) -> Self {
-        let value = u128::from_be_bytes(bytes.try_into().expect("an entry"));
+    fn of(bytes: &[u8; Self::LEN]) -> Self {
+        let value = u128::from_be_bytes(*bytes);
         let low = |value: u128| u32::try_from(value & u128::from(u32::MAX)).expect("32 bits");
         let at = u64::try_from(value >> 64).expect("64 bits");
         Self { at, number: low(value >> 32), error: low(value) }
@@ -100,7 +101,7 @@ impl Answers {
             let from = u64::try_from(skip * Answer::LEN).expect("a length");
             file.seek(SeekFrom::Start(from)).and_then(|_| file.read_to_end(&mut bytes)).expect("answers");
         }
-        bytes.chunks_exact(Answer::LEN).map(Answer::of).collect()
+        bytes.as_chunks::<{ Answer::LEN }>().0.iter().map(Answer::of).collect()
     }
 }
 

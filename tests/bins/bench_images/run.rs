@@ -56,6 +56,7 @@ pub(crate) fn rounds(load: &'static Load, options: &Options) -> Result<LoadResul
         (0..KINDS.len()).flat_map(|kind| PROGRAMS.map(|program| (kind, program))).collect();
     let none = || Series { runs: vec![None; options.rounds], costs: None };
     let mut series: Vec<[Series; 2]> = KINDS.iter().map(|_| [none(), none()]).collect();
+    #[expect(clippy::needless_range_loop, reason = "a round adds to every series")]
     for round in 0..options.rounds {
         eprintln!("{}: round {} of {}", load.name, round + 1, options.rounds);
         let order = pairs.iter().cycle().skip(round % pairs.len()).take(pairs.len());

@@ -53,7 +53,7 @@ pub(crate) async fn use_disk(world: Rc<World>, own_block: usize, machines: usize
     // Sometimes issue I/O only rarely, so that some OSDs keep an old OSD map after a takeover. The new
     // owner's requests would otherwise update them.
     let (mut path, interval) = (0, [300 * MS, 600 * MS, 4 * SECOND][world.index(3)]);
-    for version in 1.. {
+    for version in 1..=u64::MAX {
         world.executor.sleep(world.below(interval)).await;
         let (block, command) = if world.one_in(2) {
             (if world.one_in(4) { world.index(OSDS) } else { own_block }, Command::Read)

@@ -188,7 +188,7 @@ fn change(disk: &dyn Disk) -> Vec<(u64, Vec<u8>)> {
 pub fn open(input: &[u8]) {
     let Some((how, rest)) = input.split_first() else { return };
     let file = base(how & 1 != 0);
-    for patch in rest.chunks_exact(11).take(8) {
+    for patch in rest.as_chunks::<11>().0.iter().take(8) {
         let (structure, offset) = (patch[0], u16::from_le_bytes([patch[1], patch[2]]));
         let value = patch[3..].iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte));
         let structure = usize::from(structure & 15);

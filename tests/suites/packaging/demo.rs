@@ -32,9 +32,9 @@ fn demo_with(programs: &[(&str, &str)]) -> Outcome {
 fn names_missing_tool() {
     for (programs, message) in [
         (&[][..], "Rust is not installed"),
-        (&[("cargo", "echo cargo 1.65.0")], "Rust 1.65.0 is too old"),
+        (&[("cargo", "echo cargo 1.99.0")], "Rust 1.99.0 is too old"),
         (&[("cargo", "echo 'cargo 1.9.0 (abc 2016-05-01)'")], "Rust 1.9.0 is too old"),
-        (&[("cargo", "echo cargo 1.100.0-nightly")], "no C compiler"),
+        (&[("cargo", "echo cargo 1.1000.0-nightly")], "no C compiler"),
     ] {
         let outcome = demo_with(programs);
         assert!(outcome.code() == Some(1) && outcome.stderr.contains(message), "{message}: {outcome}");

@@ -79,7 +79,7 @@ fn keys(peer: &mut Peer, lun: u8) -> Vec<u64> {
     let answer = persistent_in(peer, lun, 0);
     assert_eq!(answer.status, GOOD, "{answer:?}");
     let mut keys: Vec<u64> =
-        answer.data[8..].chunks_exact(8).map(|key| u64::from_be_bytes(key.try_into().unwrap())).collect();
+        answer.data[8..].as_chunks::<8>().0.iter().map(|key| u64::from_be_bytes(*key)).collect();
     keys.sort_unstable();
     keys
 }

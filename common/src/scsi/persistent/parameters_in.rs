@@ -110,7 +110,7 @@ impl ReadKeys {
     #[must_use]
     pub fn decode(data: &[u8]) -> Option<Self> {
         let (generation, rest) = split_header(data)?;
-        let keys = rest.chunks_exact(8).filter_map(|key| u64_at(key, 0).map(Key)).collect();
+        let keys = rest.as_chunks::<8>().0.iter().map(|key| Key(u64::from_be_bytes(*key))).collect();
         Some(Self { generation, keys })
     }
 }

@@ -183,7 +183,7 @@ fn decode_cscds(bytes: &[u8], limits: &ListLimits) -> Result<Vec<Cscd>, Sense> {
         return Err(invalid(2, None));
     }
     let mut all = Vec::new();
-    for (index, one) in bytes.chunks_exact(CSCD_LEN).enumerate() {
+    for (index, one) in bytes.as_chunks::<CSCD_LEN>().0.iter().enumerate() {
         let at = HEADER_LEN + index * CSCD_LEN;
         if u8_at(one, 0) != Some(IDENTIFICATION_CSCD) {
             return Err(unsupported);

@@ -237,15 +237,12 @@ fn ranges(bytes: &[u8], header: usize, max: u16) -> Result<Vec<BlockRange>, Sens
         return Err(Sense::illegal_request(Asc::TOO_MANY_SEGMENT_DESCRIPTORS));
     }
     let body = bytes.get(header..header + len).ok_or_else(truncated)?;
-    let one = |bytes: &[u8]| Some(BlockRange { lba: u64_at(bytes, 0)?, blocks: u32_at(bytes, 8)? });
-    let all: Vec<_> = body.chunks_exact(RANGE_LEN).filter_map(one).collect();
+    let one =
+        |bytes: &[u8; RANGE_LEN]| Some(BlockRange { lba: u64_at(bytes, 0)?, blocks: u32_at(bytes, 8)? });
+    let all: Vec<_> = body.as_chunks::<RANGE_LEN>().0.iter().filter_map(one).collect();
     let mut sorted: Vec<_> = all.iter().filter(|range| range.blocks != 0).collect();
     sorted.sort_unstable_by_key(|range| range.lba);
-    let overlap = |pair: &[&BlockRange]| match pair {
-        [a, b] => b.lba - a.lba < u64::from(a.blocks),
-        _ => false,
-    };
-    if sorted.windows(2).any(overlap) {
+    if sorted.array_windows().any(|[a, b]| b.lba - a.lba < u64::from(a.blocks)) {
         return Err(invalid(u16::try_from(header).unwrap_or(0)));
     }
     Ok(all)

@@ -21,7 +21,7 @@ use crate::cluster::claim::{self, Failure, NodeId};
 use crate::limits::LUNS_OF_GROUP_MAX;
 
 /// The maximum value of a timeout option. The command line has the same limit.
-const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
+const TIMEOUT_MAX: Duration = Duration::from_hours(24);
 
 /// What other nodes can do while the LUN is claimed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -178,7 +178,7 @@ impl Replies {
             if !self.queue.is_empty() {
                 let parts =
                     self.queue.iter().flat_map(|reply| [reply.bytes.first_ref(), reply.bytes.last_ref()]);
-                let slices: SmallVec<[_; 8]> =
+                let slices: SmallVec<_, 8> =
                     parts.filter(|part| !part.is_empty()).map(|part| IoSlice::new(part)).collect();
                 let written = writer.write_vectored(&slices).await?;
                 drop(slices);

@@ -321,13 +321,13 @@ fn make_room(recent: &mut VecDeque<Entry>) {
 
 /// Whether the file's last line is incomplete.
 fn is_torn(path: &Path) -> bool {
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     let read = File::open(path).and_then(|mut file| {
         file.seek(SeekFrom::End(-1))?;
         file.read_exact(&mut last)
     });
     // The seek fails on an empty file, which does not count as torn.
-    read.is_ok() && last != [b'\n']
+    read.is_ok() && last != *b"\n"
 }
 
 fn append(path: &Path) -> io::Result<File> {

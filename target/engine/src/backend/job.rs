@@ -247,7 +247,7 @@ impl RingJob for Job {
 }
 
 pub(super) fn write(disk: &dyn Disk, offset: u64, data: &[Bytes]) -> Result<(), DiskError> {
-    let slices: SmallVec<[_; 4]> = data.iter().map(|part| IoSlice::new(part)).collect();
+    let slices: SmallVec<_, 4> = data.iter().map(|part| IoSlice::new(part)).collect();
     disk.write_at(&slices, offset)
 }
 

@@ -38,7 +38,7 @@ const TRANSMIT_HIGH_WATER: usize = 4 << 20;
 const FLUSH_TIME: Duration = Duration::from_secs(2);
 
 /// Limit of each time that the kernel gets for detecting a dead host. It refuses much longer ones.
-const PROBE_TIME_MAX: Duration = Duration::from_secs(3600);
+const PROBE_TIME_MAX: Duration = Duration::from_hours(1);
 
 /// Why a connection ended abnormally.
 #[derive(Debug, thiserror::Error)]

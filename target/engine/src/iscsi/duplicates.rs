@@ -17,7 +17,7 @@ use crate::limits::DUPLICATE_INITIATORS_MAX;
 /// Minimum time between two warnings about the same initiator port.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the server status lists an initiator port after its session was last replaced.
-const LISTED_FOR: Duration = Duration::from_secs(60 * 60);
+const LISTED_FOR: Duration = Duration::from_hours(1);
 
 #[derive(Debug)]
 struct Duplicate {

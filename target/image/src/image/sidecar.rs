@@ -170,9 +170,9 @@ impl OpenSidecar {
         self.newest = Change { number: number + 1, sum: sum.wrapping_add(more) };
         let mut bytes = [0; (Change::WORDS + PART_WORDS) * 8];
         for (word, to) in
-            [self.newest.number, self.newest.sum].iter().chain(part).zip(bytes.chunks_exact_mut(8))
+            [self.newest.number, self.newest.sum].iter().chain(part).zip(bytes.as_chunks_mut::<8>().0)
         {
-            to.copy_from_slice(&word.to_le_bytes());
+            *to = word.to_le_bytes();
         }
         self.file.write_all_at(&bytes, place)
     }
@@ -392,7 +392,7 @@ impl MetadataSidecar {
     fn read(&self, file: &dyn BlockFile, page: u64) -> io::Result<(Change, Box<[u8; PAGE_LEN]>)> {
         let (mut newest, mut bytes) = (Change::default(), Box::new([0; PAGE_LEN]));
         let places = (self.offset_of(page)..).step_by(PAGE_LEN);
-        for (part, place) in bytes.chunks_exact_mut(PART_WORDS * 8).zip(places) {
+        for (part, place) in bytes.as_chunks_mut::<{ PART_WORDS * 8 }>().0.iter_mut().zip(places) {
             let mut change = [0; Change::WORDS * 8];
             file.read_exact_at(&mut change, place)?;
             file.read_exact_at(part, place + change.len() as u64)?;

@@ -20,7 +20,7 @@ pub struct ScsiRequest {
     /// Logical unit.
     pub lun: Lun,
     /// The whole CDB, 16 bytes or longer.
-    pub cdb: SmallVec<[u8; 16]>,
+    pub cdb: SmallVec<u8, 16>,
     /// Task attribute.
     pub attribute: TaskAttribute,
     /// Bytes that the initiator is ready to receive.

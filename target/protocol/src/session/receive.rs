@@ -413,7 +413,7 @@ impl Session {
         let is_acknowledged = self.connection(cid).is_some_and(|own| own.stat_sn == command.exp_stat_sn);
         self.serial = Some(is_acknowledged && self.tasks.is_empty());
         let handle = self.numbers.next();
-        let cdb = SmallVec::from_slice(&command.full_cdb(ahs));
+        let cdb = SmallVec::from(&*command.full_cdb(ahs));
         let mut out = DataOutTransfer::new(expected_out, immediate, unsolicited_follows);
         let mut leases = Leases::default();
         let is_refused = matches!(admission, Admission::Refused);

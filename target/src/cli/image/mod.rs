@@ -54,7 +54,6 @@ enum Command {
 }
 
 /// Runs an `image` command, and prints any error.
-#[must_use]
 pub(super) fn run(args: &ImageArgs) -> ExitCode {
     super::serve::raise_open_files();
     let ended = match &args.command {

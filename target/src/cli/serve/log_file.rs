@@ -16,7 +16,7 @@ const PREFIX: &str = "serve-";
 const SUFFIX: &str = ".log";
 
 /// How long the log of a server that has ended is kept.
-const KEPT: Duration = Duration::from_secs(24 * 60 * 60);
+const KEPT: Duration = Duration::from_hours(24);
 
 /// A log. It is locked while a process has it open.
 pub(super) struct LogFile {

@@ -60,7 +60,7 @@ pub(super) struct Nop {
 impl Nop {
     /// The server's ping interval and timeout, unless it keeps its defaults.
     pub(super) fn ping(self) -> Option<(Duration, Duration)> {
-        const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+        const YEAR: Duration = Duration::from_hours(365 * 24);
         let interval = Duration::from_secs(self.interval.into());
         let timeout = if self.count == 0 { YEAR } else { interval * self.count.into() };
         (self.interval != 0).then_some((interval, timeout))

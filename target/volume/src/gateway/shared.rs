@@ -22,7 +22,7 @@ use crate::store::{Follower, GatewayUnit};
 
 /// How long writes can still reach an OSD after their client has shut down. The kernel may deliver data from
 /// a closed socket until the OSD drops the connection, after 15 idle minutes (`ms_connection_idle_timeout`).
-pub(super) const WRITE_LINGER: Duration = Duration::from_secs(20 * 60);
+pub(super) const WRITE_LINGER: Duration = Duration::from_mins(20);
 
 /// A RADOS client that this gateway used before it lost or gave up its membership in the LUN's gateway group.
 pub(super) struct FormerClient {

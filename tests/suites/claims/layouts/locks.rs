@@ -74,7 +74,7 @@ async fn torn_lock_block_is_reread() {
     let left = tears.clone();
     let tear = move |pdu: &mut Lie| {
         let Some(at) = pdu.data.chunks(512).position(|block| block.starts_with(b"LKLOCKS1")) else { return };
-        if left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok() {
+        if left.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok() {
             pdu.data[at * 512 + 30] ^= 1;
         }
     };

@@ -152,7 +152,7 @@ impl Sender {
 
     /// Writes as much as the socket accepts in one call. Cancel-safe.
     pub(super) async fn write(&mut self) -> Result<(), LostCause> {
-        let mut slices = SmallVec::<[IoSlice<'_>; 6]>::new();
+        let mut slices = SmallVec::<IoSlice<'_>, 6>::new();
         for pdu in self.queue.iter().take(PDUS_PER_WRITE) {
             slices.extend(pdu.slices().into_iter().filter(|slice| !slice.is_empty()));
         }

@@ -27,7 +27,7 @@ fn problem(spec: &ResourceSettings) -> Option<String> {
     {
         return Some(format!("{} is missing; create it", directory.display()));
     }
-    let program = Some(spec.program()).filter(|_| is_independent || spec.agent != Agent::Commands)?;
+    let program = (is_independent || spec.agent != Agent::Commands).then(|| spec.program())?;
     (!is_installed(spec, program)).then(|| format!("{program} is missing or not executable; install it"))
 }
 

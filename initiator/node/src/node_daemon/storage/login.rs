@@ -86,7 +86,7 @@ pub(super) async fn open(
     engine.set_alias(alias);
     let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
     // The group's policy decides how long to wait for the target, so requests must not time out first.
-    let forever = Duration::from_secs(24 * 3600);
+    let forever = Duration::from_hours(24);
     let limits = Limits { request: forever, path: forever, ..Limits::default() };
     let lun = LunConfig { slot: Some(slot), portals, limits, identity, ..config };
     let mode = if shared {

@@ -89,6 +89,6 @@ async fn log_in(
     let url = &spec.url;
     let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
     // It logs in again after any outage of the target.
-    let limits = Limits { path: Duration::from_secs(24 * 3600), ..Limits::default() };
+    let limits = Limits { path: Duration::from_hours(24), ..Limits::default() };
     Lun::open(LunConfig { slot: Some(slot), portals: portals.to_vec(), limits, ..config }).await.ok()
 }

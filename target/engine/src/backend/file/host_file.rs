@@ -476,7 +476,7 @@ impl HostFile {
         }
         let mut offset = offset;
         for bufs in bufs.chunks(MAX_BUFFERS) {
-            let mut rest: SmallVec<[IoSlice<'_>; 4]> = SmallVec::from_slice(bufs);
+            let mut rest: SmallVec<IoSlice<'_>, 4> = SmallVec::from(bufs);
             let mut rest = rest.as_mut_slice();
             IoSlice::advance_slices(&mut rest, 0);
             while !rest.is_empty() {

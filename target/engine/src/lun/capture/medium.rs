@@ -51,9 +51,9 @@ impl Captures {
         self.any.store(true, Ordering::Relaxed);
     }
 
-    fn live(&self) -> SmallVec<[Arc<Medium>; 2]> {
+    fn live(&self) -> SmallVec<Arc<Medium>, 2> {
         let all = self.all.lock();
-        let live: SmallVec<_> = all.iter().filter_map(Weak::upgrade).collect();
+        let live: SmallVec<_, _> = all.iter().filter_map(Weak::upgrade).collect();
         self.any.store(!live.is_empty(), Ordering::Relaxed);
         live
     }

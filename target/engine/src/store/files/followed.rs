@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{RecursiveRwLock, RecursiveRwLockReadGuard, RecursiveRwLockWriteGuard};
 
 use super::{Files, HostFiles};
 
@@ -27,7 +27,7 @@ pub fn current_path(file: &File) -> Option<PathBuf> {
 
 /// [`HostFiles`] for paths in one state directory.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct FollowedFiles(Option<Arc<RwLock<Anchor>>>);
+pub(in crate::store) struct FollowedFiles(Option<Arc<RecursiveRwLock<Anchor>>>);
 
 #[derive(Debug)]
 struct Anchor {
@@ -63,7 +63,7 @@ impl Anchor {
 /// The path of a state file. The state is not moved while this exists.
 pub(in crate::store) struct Located<'a> {
     path: Cow<'a, Path>,
-    _anchor: Option<RwLockReadGuard<'a, Anchor>>,
+    _anchor: Option<RecursiveRwLockReadGuard<'a, Anchor>>,
 }
 
 impl Deref for Located<'_> {
@@ -75,7 +75,7 @@ impl Deref for Located<'_> {
 }
 
 /// Keeps every other thread from the state's files.
-pub(in crate::store) struct Frozen<'a>(RwLockWriteGuard<'a, Anchor>);
+pub(in crate::store) struct Frozen<'a>(RecursiveRwLockWriteGuard<'a, Anchor>);
 
 impl Frozen<'_> {
     /// Continues in `folder`, which has a durable copy of all files and the lock file `lock`.
@@ -95,12 +95,12 @@ impl FollowedFiles {
 
     /// Creates an instance that tracks the current path of the directory containing the open file `lock`.
     pub(in crate::store) fn beside(lock: &Arc<File>) -> Self {
-        Self(Some(Arc::new(RwLock::new(Anchor::new(lock, None)))))
+        Self(Some(Arc::new(RecursiveRwLock::new(Anchor::new(lock, None)))))
     }
 
     /// A thread may hold several of these.
-    fn anchor(&self) -> Option<RwLockReadGuard<'_, Anchor>> {
-        self.0.as_ref().map(|anchor| anchor.read_recursive())
+    fn anchor(&self) -> Option<RecursiveRwLockReadGuard<'_, Anchor>> {
+        self.0.as_ref().map(|anchor| anchor.read())
     }
 
     /// Where the file that was at `path` is now.

@@ -357,7 +357,7 @@ fn path_of_url(url: &[u8]) -> String {
 
 /// Text in UTF-16LE up to the first NUL.
 fn utf16(bytes: &[u8]) -> String {
-    let units = bytes.chunks_exact(2).map(|c| u16::from_le_bytes(field(c, 0))).take_while(|u| *u != 0);
+    let units = bytes.as_chunks::<2>().0.iter().map(|pair| u16::from_le_bytes(*pair)).take_while(|u| *u != 0);
     char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
 }
 

@@ -64,8 +64,7 @@ impl Process {
     }
 
     fn change(&self) -> io::Result<()> {
-        let counted =
-            self.changes_left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+        let counted = self.changes_left.try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
         counted.map(drop).map_err(|_| io::Error::other("killed"))
     }
 

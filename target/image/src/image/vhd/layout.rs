@@ -8,7 +8,6 @@ use std::ops::Range;
 
 use super::bitmap::bitmap_len;
 use super::block_map::BlockMap;
-use super::bytes::be32;
 use super::fingerprint::{FINGERPRINT_LEN, Fingerprint};
 use super::footer::{FOOTER_LEN, Fault, Footer, Kind};
 use super::header::{HEADER_LEN, Header, Locator};
@@ -294,10 +293,8 @@ impl Layout {
             areas.push((name, "parent locator"));
         }
         areas.sort_by_key(|(a, _)| a.start);
-        for pair in areas.windows(2) {
-            if let [(a, a_name), (b, b_name)] = pair
-                && a.end > b.start
-            {
+        for [(a, a_name), (b, b_name)] in areas.array_windows() {
+            if a.end > b.start {
                 return Err(damaged(b_name, format!("at {:#x} it overlaps the {a_name}", b.start)));
             }
         }
@@ -376,7 +373,7 @@ fn read_table(file: &dyn BlockFile, shape: &Shape) -> Result<Vec<u32>, OpenError
         let step = (end - at).min(64 * 1024);
         let part = chunk.get_mut(..usize::try_from(step).unwrap_or(0)).unwrap_or_default();
         file.read_exact_at(part, at).map_err(host("block table"))?;
-        table.extend(part.chunks_exact(4).map(|entry| be32(entry, 0)));
+        table.extend(part.as_chunks::<4>().0.iter().map(|entry| u32::from_be_bytes(*entry)));
         at += step;
     }
     Ok(table)

@@ -22,9 +22,9 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
+use super::MIB;
 use super::bat::{Entry, PAGE_ENTRIES, PAGE_LEN};
 use super::container::InvalidEntry;
-use super::{MIB, le};
 use crate::image::table_cache::{self, Pages, TableCache};
 use crate::image::{BlockFile, DiskError, MetadataSidecar};
 
@@ -335,7 +335,7 @@ impl BatPages {
                         }
                         self.prepare_change(page, slot)?;
                     }
-                    let old: SmallVec<[u64; 8]> = slot.entries.get(words.clone()).unwrap_or_default().into();
+                    let old: SmallVec<u64, 8> = slot.entries.get(words.clone()).unwrap_or_default().into();
                     let defers = is_inferable && self.recording.load(Ordering::SeqCst) == 0;
                     if change(&mut slot.entries) {
                         let was_clean = dirty.pages.insert(page);
@@ -528,16 +528,16 @@ impl BatPages {
 
 pub(super) fn bytes_of(entries: &[u64; PAGE_ENTRIES]) -> Box<[u8; PAGE_LEN]> {
     let mut bytes = Box::new([0; PAGE_LEN]);
-    for (entry, to) in entries.iter().zip(bytes.chunks_exact_mut(8)) {
-        to.copy_from_slice(&entry.to_le_bytes());
+    for (entry, to) in entries.iter().zip(bytes.as_chunks_mut::<8>().0) {
+        *to = entry.to_le_bytes();
     }
     bytes
 }
 
 pub(super) fn entries_of(bytes: &[u8; PAGE_LEN]) -> [u64; PAGE_ENTRIES] {
     let mut entries = [0; PAGE_ENTRIES];
-    for (entry, from) in entries.iter_mut().zip(bytes.chunks_exact(8)) {
-        *entry = le::u64_at(from, 0);
+    for (entry, from) in entries.iter_mut().zip(bytes.as_chunks::<8>().0) {
+        *entry = u64::from_le_bytes(*from);
     }
     entries
 }
@@ -648,7 +648,7 @@ mod tests {
         assert_eq!(table.peek(5).unwrap().entry, Entry(99 << 20 | 6));
         let taken = table.take_dirty();
         assert_eq!(taken.pages.iter().copied().collect::<Vec<_>>(), [0]);
-        assert_eq!(le::u64_at(&table.image(0).unwrap()[..], 40), 99 << 20 | 6);
+        assert_eq!(crate::image::vhdx::le::u64_at(&table.image(0).unwrap()[..], 40), 99 << 20 | 6);
         // Dirty the page again during the flush, which pins it twice. It is evicted only after both unpins.
         table.set(6, Entry::ZERO, Some(7), ok).unwrap();
         table.unpin(0);

@@ -22,7 +22,7 @@ pub(super) const PAGE_SECTORS: u64 = 64 * PAGE_ENTRIES as u64;
 type Run = (Range<u64>, bool);
 
 /// Consecutive runs. Most requests have only one.
-type Runs = SmallVec<[Run; 2]>;
+type Runs = SmallVec<Run, 2>;
 
 /// A run of a block's sectors within one bitmap page. `bit` is the position of the first sector in that page.
 struct Segment {

@@ -273,10 +273,8 @@ fn reserve(regions: &RegionTable, ring: Option<Ring>, len: u64) -> Result<Reserv
     parts.extend(ring.map(|ring| (ring.range(), "log")));
     parts.extend(regions.optional.iter().map(|region| (region.range.clone(), "optional region")));
     parts.sort_by_key(|(range, _)| range.start);
-    for pair in parts.windows(2) {
-        if let [(a, name), (b, other)] = pair
-            && a.end > b.start
-        {
+    for [(a, name), (b, other)] in parts.array_windows() {
+        if a.end > b.start {
             return Err(damaged(
                 "region table",
                 format!("the {name} and the {other} overlap at {}", b.start),

@@ -238,7 +238,7 @@ fn commit(
     let regions = regions.encode();
     let mut pages = Vec::new();
     let mut change = |at: u64, bytes: &[u8]| {
-        for (at, bytes) in (at..).step_by(PAGE_LEN).zip(bytes.chunks_exact(PAGE_LEN)) {
+        for (at, bytes) in (at..).step_by(PAGE_LEN).zip(bytes.as_chunks::<PAGE_LEN>().0) {
             let mut page = Box::new([0; PAGE_LEN]);
             file.read_exact_at(&mut page[..], at)?;
             if page[..] != *bytes {

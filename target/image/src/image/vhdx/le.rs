@@ -29,7 +29,12 @@ pub(super) fn put(buf: &mut [u8], at: usize, field: &[u8]) {
 
 /// Decodes UTF-16LE up to the first NUL. Invalid sequences become U+FFFD.
 pub(super) fn utf16(buf: &[u8]) -> String {
-    let units: Vec<u16> =
-        buf.chunks_exact(2).map(|pair| u16_at(pair, 0)).take_while(|unit| *unit != 0).collect();
+    let units: Vec<u16> = buf
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .map(|pair| u16::from_le_bytes(*pair))
+        .take_while(|unit| *unit != 0)
+        .collect();
     String::from_utf16_lossy(&units)
 }

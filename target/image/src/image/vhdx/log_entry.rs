@@ -114,8 +114,9 @@ pub(super) fn encode<'a>(
     le::put(table, 32, &header.log.to_bytes_le());
     le::put(table, 48, &header.flushed_length.to_le_bytes());
     le::put(table, 56, &header.last_length.to_le_bytes());
-    let descriptors = table.get_mut(HEADER_LEN..).unwrap_or_default().chunks_exact_mut(DESCRIPTOR_LEN);
-    for ((page, descriptor), sector) in pages.zip(descriptors).zip(sectors.chunks_exact_mut(SECTOR_LEN)) {
+    let descriptors =
+        table.get_mut(HEADER_LEN..).unwrap_or_default().as_chunks_mut::<DESCRIPTOR_LEN>().0.iter_mut();
+    for ((page, descriptor), sector) in pages.zip(descriptors).zip(sectors.as_chunks_mut::<SECTOR_LEN>().0) {
         let (leading, trailing) = (&page.bytes[..8], &page.bytes[SECTOR_LEN - 4..]);
         le::put(descriptor, 0, b"desc");
         le::put(descriptor, 4, trailing);

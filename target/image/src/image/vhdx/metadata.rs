@@ -98,7 +98,7 @@ impl OptionalItem {
         let known = decode_table(&table, region.end - region.start)?;
         let count = usize::from(le::u16_at(&table, 10));
         let (mut items, mut total) = (Vec::new(), 0);
-        for entry in table.get(32..).unwrap_or_default().chunks_exact(32).take(count) {
+        for entry in table.get(32..).unwrap_or_default().as_chunks::<32>().0.iter().take(count) {
             let (id, flags) = (le::guid_at(entry, 0), le::u32_at(entry, 24));
             let is_known = flags & IS_USER == 0 && known.iter().any(|item| item.id == id);
             if (flags & IS_VIRTUAL_DISK == 0) != (scope == Scope::File) || is_known {
@@ -135,7 +135,7 @@ impl Metadata {
         file.read_exact_at(&mut table, region.start).map_err(failed)?;
         let known = decode_table(&table, region.end - region.start)?;
         let count = usize::from(le::u16_at(&table, 10));
-        let entries = table.get(32..).unwrap_or_default().chunks_exact(32).take(count);
+        let entries = table.get(32..).unwrap_or_default().as_chunks::<32>().0.iter().take(count);
         let taken: Vec<Range<u64>> = entries
             .clone()
             .map(|e| {
@@ -143,7 +143,7 @@ impl Metadata {
             })
             .collect();
         let item = known.iter().find(|item| item.id == id);
-        let entry = entries.zip(0u64..).find(|(e, _)| {
+        let entry = entries.zip(0u64..).find(|&(e, _)| {
             item.is_some_and(|item| {
                 le::guid_at(e, 0) == id && u64::from(le::u32_at(e, 16)) == item.range.start
             })
@@ -277,7 +277,7 @@ fn decode_table(table: &[u8], region_len: u64) -> Result<Vec<Item>, OpenError> {
         return damaged(format!("it claims {count} items, at most {ENTRIES_MAX} fit"));
     }
     let mut items: Vec<Item> = Vec::new();
-    for entry in table.get(32..).unwrap_or_default().chunks_exact(32).take(count.into()) {
+    for entry in table.get(32..).unwrap_or_default().as_chunks::<32>().0.iter().take(count.into()) {
         let id = le::guid_at(entry, 0);
         let (offset, length, flags) = (le::u32_at(entry, 16), le::u32_at(entry, 20), le::u32_at(entry, 24));
         let range = u64::from(offset)..u64::from(offset) + u64::from(length);

@@ -65,7 +65,7 @@ impl ParentLocator {
             return Err(InvalidLocator::Truncated(count));
         }
         let mut entries = Vec::new();
-        for entry in table.chunks_exact(ENTRY_LEN).take(count) {
+        for entry in table.as_chunks::<ENTRY_LEN>().0.iter().take(count) {
             let text = |offset: usize, length: usize| {
                 let start = usize::try_from(le::u32_at(entry, offset)).ok()?;
                 let end = start.checked_add(usize::from(le::u16_at(entry, length)))?;

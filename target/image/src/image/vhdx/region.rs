@@ -60,7 +60,7 @@ impl RegionTable {
             return damaged(format!("it claims {count} entries, at most {ENTRIES_MAX} fit"));
         }
         let (mut bat, mut metadata, mut optional) = (None, None, Vec::new());
-        for entry in buf.get(16..).unwrap_or_default().chunks_exact(32).take(count as usize) {
+        for entry in buf.get(16..).unwrap_or_default().as_chunks::<32>().0.iter().take(count as usize) {
             let id = le::guid_at(entry, 0);
             let (offset, length) = (le::u64_at(entry, 16), u64::from(le::u32_at(entry, 24)));
             let end = offset.checked_add(length);
@@ -99,8 +99,10 @@ impl RegionTable {
         let known = [(guid::REGION_BAT, &self.bat), (guid::REGION_METADATA, &self.metadata)];
         let known = known.map(|(id, range)| Region { id, range: range.clone(), required: true });
         let mut count = 0_u32;
-        for (region, entry) in
-            known.iter().chain(&self.optional).zip(buf.get_mut(16..).unwrap_or_default().chunks_exact_mut(32))
+        for (region, entry) in known
+            .iter()
+            .chain(&self.optional)
+            .zip(buf.get_mut(16..).unwrap_or_default().as_chunks_mut::<32>().0)
         {
             le::put(entry, 0, &region.id.to_bytes_le());
             le::put(entry, 16, &region.range.start.to_le_bytes());

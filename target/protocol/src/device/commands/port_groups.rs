@@ -96,8 +96,8 @@ pub(super) fn set_received(len: usize, data: &[Bytes]) -> Outcome {
     if list.len() != len || !len.is_multiple_of(SET_UNIT) {
         return Err(Sense::illegal_request(Asc::PARAMETER_LIST_LENGTH_ERROR));
     }
-    for (at, descriptor) in (0u16..).step_by(SET_UNIT).zip(list.chunks_exact(SET_UNIT)).skip(1) {
-        let &[state, _, high, low] = descriptor else { continue };
+    for (at, descriptor) in (0u16..).step_by(SET_UNIT).zip(list.as_chunks::<SET_UNIT>().0).skip(1) {
+        let &[state, _, high, low] = descriptor;
         if state & 0x0f != ACTIVE_OPTIMIZED {
             return Err(Sense::invalid_field_in_parameter_list(at, Some(3)));
         }

@@ -67,7 +67,7 @@ fn rctd_adds_timeout_descriptors() {
     let mut bench = Bench::with(|config| config.removable = true);
     let all = good(bench.run(&codes(0x80, 0, 0)));
     assert_eq!(all.len(), 4 + 20 * TABLE.len());
-    assert!(all[4..].chunks_exact(20).all(|d| d[5] & 2 != 0 && d[8..10] == [0, 10]));
+    assert!(all[4..].as_chunks::<20>().0.iter().all(|d| d[5] & 2 != 0 && d[8..10] == [0, 10]));
     let one = good(bench.run(&codes(0x81, 0x28, 0)));
     assert_eq!((one[1], one.len()), (0x83, 4 + 10 + 12));
     assert_eq!(one[14..], [0, 10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], "READ timeouts must be unspecified");

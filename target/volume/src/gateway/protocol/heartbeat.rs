@@ -63,7 +63,7 @@ pub(crate) async fn send_heartbeats(host: &impl Host) {
 /// fail over to.
 pub(crate) fn watchdog_tick<H: Host>(host: &H) -> Option<H::Link> {
     let local = host.local();
-    _ = local.grace.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1));
+    _ = local.grace.try_update(SeqCst, SeqCst, |left| left.checked_sub(1));
     let stall = local.heartbeat_stall.fetch_add(1, SeqCst);
     let is_stuck = local.coordinator_stall.fetch_add(1, SeqCst) >= COORDINATOR_STALL_MAX;
     let (link, has_peers) = (host.current()?, host.group_size() > 1);

@@ -15,7 +15,7 @@ const SWAP_ATTEMPTS_MAX: u32 = 100;
 const BLOCKLIST_TIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// The minimum remaining lifetime of a blocklist entry for it to count as reliable fencing. Lunkeep's own
 /// entries last longer, so a shorter entry was added by another program.
-const LASTING_ENTRY_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
+const LASTING_ENTRY_MIN: Duration = Duration::from_hours(365 * 24);
 
 /// The record that a gateway writes into an attribute of the state object: periodically, and to acknowledge a
 /// reservation change.

@@ -153,7 +153,8 @@ impl SummedFile {
     fn trim(&self, length: u64) -> io::Result<()> {
         let mut start = vec![0; usize::try_from(length.min(METADATA_LEN)).unwrap_or_default()];
         self.file.read_exact_at(&mut start, 0)?;
-        let pages: Vec<_> = (0..).step_by(PAGE).zip(start.chunks_exact(PAGE).map(is_zero)).collect();
+        let pages: Vec<_> =
+            (0..).step_by(PAGE).zip(start.as_chunks::<PAGE>().0.iter().map(|page| is_zero(page))).collect();
         for run in pages.chunk_by(|one, next| one.1 == next.1) {
             if let [(offset, true), ..] = *run {
                 self.file.punch_hole(offset..offset + (run.len() * PAGE) as u64)?;

@@ -153,8 +153,7 @@ fn shared_files(chains: &[Chain<'_>]) -> HashSet<FileKey> {
     let mut wanted: HashSet<_> =
         chains.iter().filter_map(|chain| chain.files.get(chain.own_len())).map(|(key, _)| *key).collect();
     let mut children = HashMap::new();
-    for pair in chains.iter().flat_map(|chain| chain.files.windows(2)) {
-        let (child, parent) = (pair[0].0, pair[1].0);
+    for &[(child, ..), (parent, ..)] in chains.iter().flat_map(|chain| chain.files.array_windows()) {
         if *children.entry(parent).or_insert(child) != child {
             wanted.insert(parent);
         }

@@ -49,8 +49,8 @@ fn describe_layer(child: &HostFile, file: &HostFile) -> io::Result<Vec<BackingFi
 /// Builds the `BackingFiles` record for `chain`, which is an image followed by its backing files.
 fn describe(chain: &[Arc<HostFile>]) -> io::Result<BackingFiles> {
     let mut files = Vec::new();
-    for pair in chain.windows(2) {
-        files.extend(describe_layer(&pair[0], &pair[1])?);
+    for [child, parent] in chain.array_windows() {
+        files.extend(describe_layer(child, parent)?);
     }
     Ok(BackingFiles { files })
 }

@@ -43,7 +43,7 @@ impl Connection {
 
 impl LockSpace for Connection {
     fn key(&self) -> Option<Key> {
-        Some(self.key).filter(|_| !self.is_fenced())
+        (!self.is_fenced()).then_some(self.key)
     }
 
     fn area(&self) -> Option<Area> {

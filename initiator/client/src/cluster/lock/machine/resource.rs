@@ -51,7 +51,7 @@ impl Resource {
             len if len <= LOCK_PLAIN_NAME_LEN_MAX => Ok(Self(Id::Plain(name.to_owned()))),
             len => {
                 let room = LOCK_PLAIN_NAME_LEN_MAX - DIGEST_LEN;
-                let start = (len - room..len).find(|&at| name.is_char_boundary(at)).unwrap_or(len);
+                let start = name.ceil_char_boundary(len - room);
                 let tail = name.get(start..).unwrap_or_default().to_owned();
                 Ok(Self(Id::Long { digest: Sha256::digest(name).into(), tail }))
             }

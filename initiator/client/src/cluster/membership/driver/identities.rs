@@ -73,7 +73,11 @@ impl Identities {
         let known = self.0.lock();
         let owners = block.get(COORDINATOR_OWNERS_AT..).unwrap_or_default();
         owners.strip_prefix(known.header(coordinator).as_slice()).is_some_and(|marks| {
-            !marks.chunks_exact(4).any(|mark| known.marks.iter().any(|own| own.to_be_bytes() == mark))
+            !marks
+                .as_chunks::<4>()
+                .0
+                .iter()
+                .any(|mark| known.marks.iter().any(|own| own.to_be_bytes() == *mark))
         })
     }
 

@@ -26,7 +26,7 @@ use crate::limits::{
     NODES_MAX, REPLAY_BUFFER, SELF_FENCE_MIN, SLOTS_MAX,
 };
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns the settings of the file at `path`, or every problem found.

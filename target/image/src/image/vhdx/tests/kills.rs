@@ -36,7 +36,7 @@ impl KillableFile {
 
     fn change(&self) -> io::Result<()> {
         let spent = |left: u64| left.checked_sub(1);
-        let counted = self.changes_left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, spent);
+        let counted = self.changes_left.try_update(Ordering::SeqCst, Ordering::SeqCst, spent);
         counted.map(drop).map_err(|_| io::Error::other("killed"))
     }
 

@@ -34,7 +34,7 @@ pub(super) fn selected(cdb: MmcCdb) -> Result<Range<usize>, Sense> {
     let all = [(0x80, SYNC), (0x20, HEADER), (0x10, USER_DATA), (0x08, CODES)];
     let fields = Vec::from_iter(all.into_iter().filter(|(bit, _)| cdb[9] & bit != 0).map(|(_, field)| field));
     let has_c2_errors = cdb[9] & 0x06 != 0;
-    if has_c2_errors || fields.windows(2).any(|pair| pair[0].end != pair[1].start) {
+    if has_c2_errors || fields.array_windows().any(|[one, next]| one.end != next.start) {
         return Err(Sense::invalid_field_in_cdb(9, None));
     }
     Ok(fields.first().zip(fields.last()).map_or(0..0, |(first, last)| first.start..last.end))
