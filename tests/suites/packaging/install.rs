@@ -127,19 +127,14 @@ fn each_install_method_serves_disk() {
         installed.push("deb/usr/bin");
     }
 
-    // Before 1.90, Cargo cannot package crates that depend on unpublished ones.
-    if sandbox.cargo("--version", "").starts_with("cargo 1.89.") {
-        skip("the packaged crates", "needs Cargo 1.90");
-    } else {
-        sandbox.unpack_crates();
-        fs::remove_dir_all(sandbox.path("clone")).unwrap();
-        sandbox.cargo("build --workspace", "crates");
-        fs::create_dir(sandbox.path("crates/bin")).unwrap();
-        for name in PROGRAMS {
-            fs::copy(sandbox.path("build/debug").join(name), sandbox.path("crates/bin").join(name)).unwrap();
-        }
-        installed.push("crates/bin");
+    sandbox.unpack_crates();
+    fs::remove_dir_all(sandbox.path("clone")).unwrap();
+    sandbox.cargo("build --workspace", "crates");
+    fs::create_dir(sandbox.path("crates/bin")).unwrap();
+    for name in PROGRAMS {
+        fs::copy(sandbox.path("build/debug").join(name), sandbox.path("crates/bin").join(name)).unwrap();
     }
+    installed.push("crates/bin");
 
     for bin in &installed {
         serves_a_disk(&sandbox.path(bin));
@@ -149,7 +144,5 @@ fn each_install_method_serves_disk() {
             assert_eq!(version, format!("{name} {}{suffix}\n", env!("CARGO_PKG_VERSION")), "{bin}");
         }
     }
-    if installed.contains(&"crates/bin") {
-        sandbox.cargo("test --workspace --no-fail-fast", "crates");
-    }
+    sandbox.cargo("test --workspace --no-fail-fast", "crates");
 }

@@ -98,7 +98,7 @@ fn dependencies_have_permissive_licences() {
 
 #[test]
 fn libraries_have_few_dependencies() {
-    // The target's includes second versions of nix and parking_lot, which imago needs.
+    // The target's limit includes second versions of nix and parking_lot, which imago needs.
     for (package, limit) in [("lunkeep-initiator", 79), ("lunkeep-target", 103)] {
         let violations = |flags| packages::library_violations(&packages::dependencies(package, flags), limit);
         assert_none(&violations(&["--no-default-features"]));
