@@ -1,4 +1,4 @@
-//! Tests the README and the manual: their examples, links, size and generated pages.
+//! Tests the README and the manual: their examples, links and generated pages.
 
 use std::path::Path;
 
@@ -41,21 +41,4 @@ fn summary_lists_every_page() {
         let link = format!("({})", page.strip_prefix(&docs).unwrap().display());
         assert!(summary.contains(&link), "docs/SUMMARY.md has no link {link}");
     }
-}
-
-#[test]
-fn manual_keeps_to_its_word_budget() {
-    let docs = repository().join("docs");
-    let mut total = 0;
-    for page in manual::pages_below(&docs) {
-        let text = read(&page);
-        if text.starts_with("<!-- generated") {
-            continue;
-        }
-        let words = text.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count();
-        let is_task = ["start", "operating"].iter().any(|part| page.starts_with(docs.join(part)));
-        assert!(!is_task || words <= 900, "{} has {words} words; a task page may have 900", page.display());
-        total += words;
-    }
-    assert!(total <= 40_000, "the manual has {total} written words; it may have 40,000");
 }

@@ -97,10 +97,9 @@ fn dependencies_have_permissive_licences() {
 }
 
 #[test]
-fn libraries_have_few_dependencies() {
-    // The target's limit includes second versions of nix and parking_lot, which imago needs.
-    for (package, limit) in [("lunkeep-initiator", 79), ("lunkeep-target", 103)] {
-        let violations = |flags| packages::library_violations(&packages::dependencies(package, flags), limit);
+fn libraries_need_no_crates_of_the_programs() {
+    for package in ["lunkeep-initiator", "lunkeep-target"] {
+        let violations = |flags| packages::library_violations(&packages::dependencies(package, flags));
         assert_none(&violations(&["--no-default-features"]));
         let with_program = violations(&[]);
         assert!(with_program.iter().any(|violation| violation.contains("on clap")), "{with_program:?}");

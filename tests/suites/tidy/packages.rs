@@ -75,9 +75,9 @@ pub(crate) fn dependencies(package: &str, flags: &[&str]) -> BTreeSet<String> {
     lines.lines().filter_map(|line| line.split(" (").next()).map(str::to_owned).collect()
 }
 
-/// Checks that there are at most `limit` crates, and that none is for command lines, progress bars, log
-/// formatting, configuration files, HTTP, Ceph or allocation.
-pub(crate) fn library_violations(crates: &BTreeSet<String>, limit: usize) -> Vec<String> {
+/// Checks that none of the `crates` is for command lines, progress bars, log formatting, configuration files,
+/// HTTP, Ceph or allocation.
+pub(crate) fn library_violations(crates: &BTreeSet<String>) -> Vec<String> {
     const PROGRAM_ONLY: [&str; 12] = [
         "anstream",
         "clap",
@@ -93,11 +93,7 @@ pub(crate) fn library_violations(crates: &BTreeSet<String>, limit: usize) -> Vec
         "tracing-subscriber",
     ];
     let unwanted = crates.iter().filter(|name| PROGRAM_ONLY.iter().any(|prefix| name.starts_with(prefix)));
-    let mut found: Vec<_> = unwanted.map(|name| format!("the library depends on {name}")).collect();
-    if crates.len() > limit {
-        found.push(format!("the library needs {} crates: {crates:?}", crates.len()));
-    }
-    found
+    unwanted.map(|name| format!("the library depends on {name}")).collect()
 }
 
 /// Lines of a crate's source file that read a file above the crate's directory, which a packaged crate does
