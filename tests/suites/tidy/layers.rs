@@ -5,7 +5,7 @@
 
 use super::source::{File, code_only};
 
-/// Each crate's modules from the bottom up. A module imports only those before it. `compat` is exempt.
+/// Each crate's modules from the bottom up. A module imports only those before it.
 const ORDER: [(&str, &str); 9] = [
     (
         "common",
@@ -87,7 +87,7 @@ impl SourceFile {
 pub(crate) fn violations(files: &[SourceFile]) -> Vec<String> {
     let mut found = Vec::new();
     for file in files {
-        let Some(own) = file.module.first().filter(|own| *own != "compat") else { continue };
+        let Some(own) = file.module.first() else { continue };
         let Some(own_rank) = file.rank(own) else {
             found.push(format!("{}: add module `{own}` to ORDER in this test", file.name));
             continue;
