@@ -9,7 +9,7 @@ use crate::process::{TIMEOUT, run};
 use crate::report::{full, skip};
 use crate::target::Programs;
 
-const COMMITS: [(&str, &str); 1] = [("0.1.3", "2abb9d31")];
+const COMMITS: [(&str, &str); 2] = [("0.1.3", "2abb9d31"), ("0.2.0", "97e05f2c")];
 
 /// Finds the programs in `$LUNKEEP_RELEASED/RELEASE`, or with `--full` builds them from git. Returns
 /// `None` if the test must be skipped.

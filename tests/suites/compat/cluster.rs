@@ -5,6 +5,7 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
 
+use lunkeep_common::claim_format::COORDINATOR_OWNERS_AT;
 use lunkeep_initiator::cluster::membership::Record;
 use lunkeep_initiator_node::node_daemon::journal;
 use lunkeep_tests::process::{Daemon, TIMEOUT};
@@ -13,6 +14,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use uuid::Uuid;
 
+use super::fences::wait_until;
 use super::fixture;
 use super::tools::{self, TODAY, assert_includes, read_json, run};
 
@@ -158,6 +160,38 @@ fn node_and_coordinator_state_survives_upgrade() {
         assert!(log().starts_with(&old_log));
         assert_eq!(state("initiator/identity.json")["isid_seed"], identity["isid_seed"]);
         assert!(state("membership.json")["incarnation"].as_u64() > membership["incarnation"].as_u64());
+    }
+}
+
+#[test]
+fn coordinator_serves_only_the_cluster_that_has_marked_it() {
+    let archives = fixture::archives("coordinator-marks", |programs, folder| {
+        let cluster = Cluster::new(programs, folder);
+        let (a, b) = (cluster.start("a"), cluster.start("b"));
+        cluster.online();
+        stop(b);
+        cluster.wait(|status| status["nodes"][1]["state"] == "absent" && status["quorate"] == true);
+        let block = || fs::read(folder.file("coordinator.img")).unwrap();
+        wait_until(|| block()[COORDINATOR_OWNERS_AT..].starts_with(b"LKOWNER1"));
+        stop(a);
+        cluster.target.stop();
+        remove_cgroup_lists(folder);
+    });
+    for archive in archives {
+        // The nodes get other ports in each run, so only their state directories can match the marks.
+        let folder = archive.unpack();
+        let cluster = Cluster::new(TODAY, &folder);
+        let a = cluster.start("a");
+        cluster.wait(|status| status["quorate"] == true);
+        stop(a);
+        cluster.target.stop();
+
+        let folder = archive.unpack();
+        fs::remove_dir_all(folder.file("state")).unwrap();
+        let copy = Cluster::new(TODAY, &folder);
+        let nodes = ["a", "b"].map(|node| copy.start(node));
+        copy.wait(|status| status.to_string().contains("it serves another cluster with the same name"));
+        nodes.into_iter().for_each(stop);
     }
 }
 

@@ -14,10 +14,10 @@ fn released_examples_run() {
     run_all(Path::new(env!("CARGO_BIN_EXE_released-examples")));
 }
 
-/// Runs each example of `program`, which was built from `fixtures/compat/0.1.3/examples`.
+/// Runs each example of `program`, which was built from `fixtures/compat/0.2.0/examples`.
 pub(super) fn run_all(program: &Path) {
     let folder = Folder::new();
-    let disks: Vec<_> = (0..5).map(|lun| format!("--disk {lun}.img,size=8M")).collect();
+    let disks: Vec<_> = (0..8).map(|lun| format!("--disk {lun}.img,size=8M")).collect();
     let target = serve(TODAY, &folder, &disks.join(" "));
     let example = |name: &str| {
         let mut command = Command::new(program);
@@ -35,15 +35,17 @@ pub(super) fn run_all(program: &Path) {
     let fencing = run("fencing", &target.url(0));
     assert!(fencing.ends_with("the disk has the data of node 2\n"), "{fencing}");
 
-    let mut owner = Daemon::start(example("failover").arg(target.url(1)));
-    owner.wait_for_output(|lines| lines.iter().any(|line| line == "epoch 1 count 2").then_some(()));
-    owner.signal(Signal::INT);
-    assert!(owner.wait(TIMEOUT).is_some_and(|status| status.success()), "{owner}");
+    for (name, luns) in [("failover", &[1][..]), ("two_disks", &[2, 3])] {
+        let mut owner = Daemon::start(example(name).args(luns.iter().map(|lun| target.url(*lun))));
+        owner.wait_for_output(|lines| lines.iter().any(|line| line == "epoch 1 count 2").then_some(()));
+        owner.signal(Signal::INT);
+        assert!(owner.wait(TIMEOUT).is_some_and(|status| status.success()), "{owner}");
+    }
 
-    run("manual_disk", &target.url(2));
-    assert_eq!(run("manual_daemon", &target.url(3)), "owner in epoch 1\n");
-    run("manual_locks", &target.url(4));
-    for image in ["2.img", "3.img", "4.img"] {
+    run("manual_disk", &target.url(4));
+    process::run(example("manual_daemon").args([target.url(5), target.url(6)]), TIMEOUT).expect_success();
+    run("manual_locks", &target.url(7));
+    for image in ["4.img", "6.img", "7.img"] {
         assert_eq!(std::fs::read(folder.file(image)).unwrap()[..4096], [7; 4096], "{image}");
     }
 }

@@ -22,6 +22,8 @@ const PATTERN_LBA: u32 = 2048;
 fn session(portal: SocketAddr, lun: u8, isid: u16) -> Peer {
     let mut peer = Peer::login(portal, IQN, isid);
     assert!(peer.is_ready(lun));
+    // If the fixture's server was killed, the writer of the pattern must attach again.
+    peer.attach(lun);
     peer
 }
 

@@ -1,7 +1,7 @@
 //! The initiator's stored formats: its identity, the claim record, the lock area and the copy checkpoint.
 
 use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use lunkeep_tests::process::Daemon;
 use lunkeep_tests::target::{Folder, Programs, Target};
@@ -12,6 +12,8 @@ use super::target_state::rebind;
 use super::tools::{self, MIB, TODAY, assert_includes, json, pattern, run, serve};
 
 const DISK: &str = "--disk disk.img,size=8M";
+/// `copy` writes a checkpoint every 64 MiB.
+const CHECKPOINT: u64 = 64 * MIB as u64;
 
 #[test]
 fn initiator_identity_survives_upgrade() {
@@ -110,8 +112,6 @@ fn locks_are_still_held_after_upgrade() {
 #[test]
 fn copy_resumes_from_checkpoint() {
     const DISKS: &str = "--disk from.img --disk to.img --allow-faults";
-    /// A checkpoint is written every 64 MiB.
-    const CHECKPOINT: u64 = 64 * MIB as u64;
     let open =
         |folder: &Folder, name| OpenOptions::new().read(true).write(true).open(folder.file(name)).unwrap();
     let copy = |url: &str| format!("copy {url} --to 1 --offload never --resume checkpoint.json");
@@ -145,5 +145,45 @@ fn copy_resumes_from_checkpoint() {
             assert!(block == pattern(seed), "wrong data at {offset}");
         }
         assert!(!folder.file("checkpoint.json").exists());
+    }
+}
+
+#[test]
+fn copy_resumes_its_partial_file() {
+    const PARTIAL: &str = "to.img.lunkeep-partial";
+    const FLAGS: &str = "--disk from.img --allow-faults";
+    let copy = |target: &Target| format!("copy {} to.img --resume checkpoint.json", target.url(0));
+    let identity = |folder: &Folder| {
+        let metadata = folder.file(PARTIAL).metadata().unwrap();
+        format!("file.{:x}.{:x}", metadata.dev(), metadata.ino())
+    };
+    let last = CHECKPOINT + u64::from(32 * MIB);
+    let archives = fixture::archives("copy-partial", |programs, folder| {
+        let source = File::create(folder.file("from.img")).unwrap();
+        source.write_all_at(&pattern(1), 0).unwrap();
+        source.write_all_at(&pattern(2), last).unwrap();
+        let target = serve(programs, folder, FLAGS);
+        let blocks = format!("{0}-{0}", last / 512);
+        programs.ctl(&target, &["fault", "error", "3/11/00", "--operation", "read", "--blocks", &blocks]);
+        run(programs.initiator, folder, &copy(&target)).expect_failure();
+        target.stop();
+        folder.write("identity", identity(folder));
+    });
+    for archive in archives {
+        let folder = archive.unpack();
+        let read = |name| fs::read_to_string(folder.file(name)).unwrap();
+        folder
+            .write("checkpoint.json", read("checkpoint.json").replace(&read("identity"), &identity(&folder)));
+        // Change the first block of the source, to detect a copy that restarts instead of resuming.
+        let source = OpenOptions::new().write(true).open(folder.file("from.img")).unwrap();
+        source.write_all_at(&pattern(3), 0).unwrap();
+        let target = serve(TODAY, &folder, FLAGS);
+        run(TODAY.initiator, &folder, &format!("{} --assume-unchanged", copy(&target))).expect_success();
+        for (offset, seed) in [(0, 1), (last, 2)] {
+            let mut block = vec![0; 4096];
+            File::open(folder.file("to.img")).unwrap().read_exact_at(&mut block, offset).unwrap();
+            assert!(block == pattern(seed), "wrong data at {offset}");
+        }
+        assert!(!folder.file(PARTIAL).exists());
     }
 }

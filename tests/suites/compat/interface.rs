@@ -443,11 +443,7 @@ fn inquiry_identity_is_backward_compatible() {
 
 #[test]
 fn routes_and_metrics_are_backward_compatible() {
-    // Only `backup create` used these. The changelog has the upgrade step.
-    let is_replaced = |fact: &str| {
-        ["freeze", "release"].iter().any(|name| fact.starts_with(&format!("POST /v1/backups/{name}")))
-    };
-    assert_kept_or("http.txt", is_replaced, |programs| {
+    assert_kept("http.txt", |programs| {
         let (mut facts, folder) = (Facts::new(), Folder::new());
         let target = serve(programs, &folder, "--disk a.vhdx,size=8M --control sock");
         let mut session = target.login(1);

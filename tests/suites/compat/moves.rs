@@ -1,9 +1,10 @@
-//! The records of a rename and of a deletion that a kill has interrupted.
+//! The records of a rename, a conversion and a deletion that a kill has interrupted.
 
 use lunkeep_tests::foreign;
 use lunkeep_tests::process::Daemon;
 use lunkeep_tests::target::{Folder, Programs, Target};
 
+use super::fences::{assert_fenced, fence};
 use super::fixture;
 use super::tools::{TODAY, serve};
 
@@ -33,6 +34,27 @@ fn interrupted_rename_is_completed() {
         assert!(folder.file("new.one.vhd").exists());
         let refusal = TODAY.target_in(&folder, "serve --check --disk old.vhd,size=2M").expect_failure();
         assert!(refusal.contains(&format!("is now {}", folder.name("new.vhd"))), "{refusal}");
+    }
+}
+
+#[test]
+fn interrupted_conversion_is_completed() {
+    let archives = fixture::archives("conversion-killed", |programs, folder| {
+        let target = serve(programs, folder, "--disk old.raw,size=2M");
+        fence(target.portal(), 0);
+        let convert = ["lun", "convert", "0", &folder.name("new.vhd")];
+        kill_at(programs, target, folder, "old.raw.lunkeep/identity.json", &convert);
+    });
+    for archive in archives {
+        let folder = archive.unpack();
+        let leftovers = || {
+            ["new.vhd.lunkeep/arrival.json", "old.raw.lunkeep/identity.json"]
+                .map(|name| folder.file(name).exists())
+        };
+        assert_eq!(leftovers(), [true; 2]);
+        let target = serve(TODAY, &folder, "--disk new.vhd");
+        assert_fenced(target.portal(), 0);
+        assert_eq!(leftovers(), [false; 2]);
     }
 }
 

@@ -23,7 +23,7 @@ fn released_examples_build_from_a_git_url() {
     }
     let folder = Folder::new();
     fs::create_dir(folder.file("src")).unwrap();
-    for file in fs::read_dir(fixture::root().join("0.1.3/examples")).unwrap().map(Result::unwrap) {
+    for file in fs::read_dir(fixture::root().join("0.2.0/examples")).unwrap().map(Result::unwrap) {
         fs::copy(file.path(), folder.file("src").join(file.file_name())).unwrap();
     }
     let url = format!("file://{}", repository.display());

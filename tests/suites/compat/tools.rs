@@ -82,6 +82,14 @@ pub(super) fn serve_unnamed(programs: Programs, folder: &Folder, flags: &str) ->
     Target::start(command(programs.target, folder, &format!("serve --json --listen 127.0.0.1:0 {flags}")))
 }
 
+/// Logs in and attaches LUN 0 as a host does. A plain login is not enough if the fixture names this initiator as
+/// one whose writes were reverted or unflushed.
+pub(super) fn attach(target: &Target, isid: u16) -> Peer {
+    let mut peer = target.login(isid);
+    peer.attach(0);
+    peer
+}
+
 /// 4 KiB that differ for each `seed` and from sector to sector.
 pub(super) fn pattern(seed: u8) -> Vec<u8> {
     (0..4096_u32).map(|at| seed.wrapping_mul(37).wrapping_add((at % 251).to_le_bytes()[0])).collect()
@@ -99,7 +107,7 @@ pub(super) fn flush(peer: &mut Peer) {
 /// Reads all 8 MiB of LUN 0, which must hold the patterns of `seeds` and zeros elsewhere.
 #[track_caller]
 pub(super) fn assert_content(target: &Target, seeds: &[u8]) {
-    let mut peer = target.login(99);
+    let mut peer = attach(target, 99);
     for mib in 0..8_u8 {
         let mut expected = if seeds.contains(&mib) { pattern(mib) } else { Vec::new() };
         expected.resize(MIB as usize, 0);

@@ -6,7 +6,7 @@ use lunkeep_tests::target::{Folder, Programs};
 use lunkeep_tests::vhd_check::fault;
 
 use super::fixture;
-use super::tools::{TODAY, assert_content, run, serve, write_pattern};
+use super::tools::{TODAY, assert_content, attach, run, serve, write_pattern};
 
 #[track_caller]
 fn assert_valid(folder: &Folder, name: &str) {
@@ -19,7 +19,7 @@ fn written_vhd_becomes_valid() {
         let folder = archive.unpack();
         for name in ["fixed.vhd", "dynamic.vhd", "clone.vhd", "chain.vhd"] {
             let target = serve(TODAY, &folder, &format!("--disk {name}"));
-            write_pattern(&mut target.login(1), 7);
+            write_pattern(&mut attach(&target, 1), 7);
             target.stop();
             assert_valid(&folder, name);
         }

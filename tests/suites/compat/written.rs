@@ -3,7 +3,7 @@
 use lunkeep_tests::target::{Folder, Programs, Target};
 
 use super::fixture;
-use super::tools::{TODAY, assert_content, flush, run, serve, write_pattern};
+use super::tools::{TODAY, assert_content, attach, flush, run, serve, write_pattern};
 
 /// The images of a fixture, with the patterns that each holds.
 const IMAGES: [(&str, &[u8]); 6] = [
@@ -43,7 +43,7 @@ fn check(name: &str, format: &str, end: fn(Target)) {
             let flags = format!("--disk {image}.{format}");
             let target = serve(TODAY, &folder, &flags);
             assert_content(&target, seeds);
-            write_pattern(&mut target.login(1), 7);
+            write_pattern(&mut attach(&target, 1), 7);
             target.stop();
             run(TODAY.target, &folder, &format!("image check {image}.{format}")).expect_success();
             assert_content(&serve(TODAY, &folder, &flags), &[seeds, &[7]].concat());

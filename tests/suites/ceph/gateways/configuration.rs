@@ -303,20 +303,29 @@ fn gateways_can_adopt_shared_config_in_rolling_restart() {
 
 #[test]
 fn group_configuration_fixture_loads() {
+    load_group_fixture("fixtures/gateway-group-1", "fixture");
+}
+
+#[test]
+fn group_configuration_that_has_ended_sessions_loads() {
+    load_group_fixture("fixtures/compat/0.2.0/gateway-group", "rotated");
+}
+
+/// Each fixture admits only the initiator `ONE`, with the first secret.
+fn load_group_fixture(directory: &str, group: &str) {
     if !full() {
         return skip("", "runs several Ceph tools: tests/run --full");
     }
     let Some(mut site) = Site::new() else { return };
     // The fixture names the pool "rbd", and creates its image there.
     site.user = "ceph_id = 'admin'".into();
-    let fixture =
-        |name: &str| foreign::root().join("fixtures/gateway-group-1").join(name).to_str().unwrap().to_owned();
+    let fixture = |name: &str| foreign::root().join(directory).join(name).to_str().unwrap().to_owned();
     let key = std::fs::read_to_string(fixture("key")).unwrap();
     site.pool.ceph(&["config-key", "set", key.trim(), "-i", &fixture("secrets")]);
     site.pool
-        .run("rados", &["-p", "rbd", "put", "lunkeep.group.fixture", &fixture("object")])
+        .run("rados", &["-p", "rbd", "put", &format!("lunkeep.group.{group}"), &fixture("object")])
         .expect_success();
-    let a = Target::start(site.command(PROGRAMS.target, "a", "group = 'rbd:rbd/fixture'"));
+    let a = Target::start(site.command(PROGRAMS.target, "a", &format!("group = 'rbd:rbd/{group}'")));
     let login = |name| {
         Peer::login_as(a.portal(), &a.iqn(), 1, ("user", SECRETS[0]), &[("InitiatorName", name)]).is_ok()
     };
