@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::block::{BlockDevice, Geometry};
@@ -29,6 +30,9 @@ use crate::limits::{CLAIM_LIMIT, HELP_SILENCE, HELPED_MAX, PLEA_LEN_MAX};
 use crate::nbd::Remote;
 use crate::tasks;
 use channel::{Side, secure};
+
+/// How long an address of a helper may take to answer before the next is tried too, as in RFC 8305 §5.
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// An owner's request that the helper claim a LUN on its behalf.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,22 +106,8 @@ pub async fn ask(
     geometry: Geometry,
     content_id: Option<u64>,
 ) -> Result<(Continued, Arc<dyn BlockDevice>), Refusal> {
-    let unreachable = |error: &dyn std::fmt::Display| Refusal::Unreachable(error.to_string());
     let unheard = |error: &dyn std::fmt::Display| Refusal::Unheard(error.to_string());
-    let mut last = unreachable(&"it has no address");
-    let mut reached = None;
-    for address in addresses {
-        let connected = async { secure(TcpStream::connect(address).await?, secret, Side::Owner).await };
-        match timeout(HELP_SILENCE, connected).await {
-            Ok(Ok(stream)) => {
-                reached = Some(stream);
-                break;
-            }
-            Ok(Err(error)) => last = unreachable(&format!("{address}: {error}")),
-            Err(_) => last = unreachable(&format!("{address}: no answer")),
-        }
-    }
-    let Some(mut stream) = reached else { return Err(last) };
+    let mut stream = connect_to_any(addresses, secret).await?;
     let answer = async {
         say(&mut stream, plea).await?;
         read_message(&mut stream).await
@@ -136,6 +126,45 @@ pub async fn ask(
         Ok(Ok(Reply::Refused(reason))) => Err(Refusal::Unreachable(reason)),
         Ok(Err(error)) => Err(unheard(&error)),
         Err(_) => Err(unheard(&"it cannot get the claim")),
+    }
+}
+
+/// Connects to the first of a helper's `addresses` that completes the handshake. The attempts overlap, so that a
+/// dead network does not use up the time in which I/O can be redirected. Those that lose have asked for nothing.
+async fn connect_to_any(addresses: &[SocketAddr], secret: &Secret) -> Result<DuplexStream, Refusal> {
+    let mut untried = addresses.iter().peekable();
+    let mut attempts = JoinSet::new();
+    let mut failures = Vec::new();
+    loop {
+        if let Some(&address) = untried.next() {
+            attempts.spawn(tasks::boxed(connect(address, secret.clone())));
+        }
+        tokio::select! {
+            ended = attempts.join_next() => match ended {
+                Some(Ok(Ok(stream))) => return Ok(stream),
+                Some(Ok(Err(failure))) => failures.push(failure.to_string()),
+                Some(Err(panic)) => failures.push(panic.to_string()),
+                None => return Err(Refusal::Unreachable(failures.join("; "))),
+            },
+            () = sleep(HEAD_START), if untried.peek().is_some() => {}
+        }
+    }
+}
+
+/// Why one address of a helper was of no use.
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error("{0}: {1}")]
+    Failed(SocketAddr, io::Error),
+    #[error("{0}: no answer")]
+    Silent(SocketAddr),
+}
+
+async fn connect(address: SocketAddr, secret: Secret) -> Result<DuplexStream, ConnectError> {
+    let connected = async { secure(TcpStream::connect(address).await?, &secret, Side::Owner).await };
+    match timeout(HELP_SILENCE, connected).await {
+        Ok(result) => result.map_err(|error| ConnectError::Failed(address, error)),
+        Err(_) => Err(ConnectError::Silent(address)),
     }
 }
 
