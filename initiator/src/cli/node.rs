@@ -53,12 +53,10 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let folder = arguments.state.clone().or_else(|| state_directory(&cluster, node));
     let folder =
         folder.ok_or_else(|| Failure::usage("neither XDG_STATE_HOME nor HOME is set; use --state DIR"))?;
-    let in_use = preflight::check(&cluster, node, &folder, arguments.name.is_some())?;
+    let notes = preflight::check(&cluster, node, &folder, arguments.check && arguments.name.is_some())?;
     if arguments.check {
-        for address in in_use {
-            output::note(format_args!(
-                "note: {address} is in use, by this node if it is running or by another program"
-            ));
+        for note in notes {
+            output::note(format_args!("note: {note}"));
         }
         let findings = preflight::check_resources(&cluster, node);
         findings.notes.iter().for_each(|note| output::note(format_args!("note: {note}")));

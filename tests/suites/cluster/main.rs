@@ -8,6 +8,7 @@ mod failovers;
 mod fixture;
 mod formatted;
 mod lease;
+mod networks;
 mod orders;
 mod pair;
 mod postgresql;

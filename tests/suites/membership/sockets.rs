@@ -12,7 +12,7 @@ use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::Lun;
 use lunkeep_initiator::cluster::keys::NodeId;
 use lunkeep_initiator::cluster::membership::driver::{
-    CoordinatorUnit, Member, MemberConfig, Snapshot, StateFile,
+    CoordinatorUnit, Member, MemberConfig, MemberError, Snapshot, StateFile,
 };
 use lunkeep_initiator::cluster::membership::{Config, QuorumBasis, Record, Secret, Timing};
 use lunkeep_initiator::iscsi::engine::{Config as InitiatorConfig, Identity, Initiator};
@@ -52,6 +52,15 @@ fn start(
     folder: &Path,
     coordinators: Vec<CoordinatorUnit>,
 ) -> Member {
+    try_start(node, addresses, folder, coordinators).unwrap()
+}
+
+fn try_start(
+    node: u16,
+    addresses: &BTreeMap<NodeId, Vec<SocketAddr>>,
+    folder: &Path,
+    coordinators: Vec<CoordinatorUnit>,
+) -> Result<Member, MemberError> {
     let config = Config {
         cluster: NonZeroU16::MIN,
         node: id(node),
@@ -67,8 +76,7 @@ fn start(
         memory: StateFile::open(&folder.join(format!("node{node}.json")), id(node)).unwrap(),
         coordinators,
     })
-    .unwrap()
-    .0
+    .map(|(member, _)| member)
 }
 
 async fn wait(member: &Member, until: impl FnMut(&Snapshot) -> bool) {
@@ -103,6 +111,20 @@ async fn nodes_join_exchange_states_and_leave() {
     members[0].leave().await;
     assert!(members[0].view().is_none());
     wait(&again, |snapshot| has_members(snapshot, &[1, 3])).await;
+}
+
+#[test]
+fn node_needs_one_of_its_addresses_but_not_all() {
+    let folder = tempfile::tempdir().unwrap();
+    // No host has these addresses (RFC 5737). A node without peers sends nothing.
+    let mut addresses = addresses(1);
+    addresses.get_mut(&id(1)).unwrap()[0] = "203.0.113.2:7410".parse().unwrap();
+    start(1, &addresses, folder.path(), Vec::new());
+
+    let folder = tempfile::tempdir().unwrap();
+    addresses.get_mut(&id(1)).unwrap()[1] = "203.0.113.1:7410".parse().unwrap();
+    let refusal = try_start(1, &addresses, folder.path(), Vec::new()).unwrap_err();
+    assert!(matches!(refusal, MemberError::Bind { .. }), "{refusal}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,10 +1,11 @@
-//! Keeps checking the coordinators and programs that this node would need for a takeover. `storage` does the
-//! same for the groups' LUNs. No check changes anything.
+//! Keeps checking the coordinators and programs that this node would need for a takeover, and its addresses.
+//! `storage` does the same for the groups' LUNs. No check changes anything.
 
 mod coordinator;
 mod resources;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use tokio::time::sleep;
 use self::coordinator::Coordinator;
 use super::settings::ClusterSettings;
 use crate::cluster::keys::NodeId;
+use crate::cluster::membership::driver::addresses::Presence;
 use crate::cluster::membership::driver::{CoordinatorUnit, Identities};
 use crate::tasks;
 
@@ -30,6 +32,7 @@ struct Findings {
     coordinators: BTreeMap<usize, Option<String>>,
     /// By group: the first resource that could not start.
     resources: Option<BTreeMap<String, String>>,
+    missing_addresses: Vec<SocketAddr>,
 }
 
 /// The running checks. They end when this is dropped.
@@ -61,6 +64,7 @@ impl Checks {
                 }
             }));
         }
+        tasks.spawn(tasks::boxed(watch_addresses(Arc::clone(cluster), me, found.clone())));
         let (cluster, mut settings) = watch::channel(Arc::clone(cluster));
         tasks.spawn(tasks::boxed(async move {
             loop {
@@ -92,5 +96,27 @@ impl Checks {
     /// Why a resource of the group could not start on this node.
     pub(super) fn obstacle(&self, group: &str) -> Option<String> {
         self.findings.borrow().resources.as_ref()?.get(group).cloned()
+    }
+
+    /// The latest result of [`missing_addresses`].
+    pub(super) fn missing_addresses(&self) -> Vec<SocketAddr> {
+        self.findings.borrow().missing_addresses.clone()
+    }
+}
+
+/// The addresses of `node`, for heartbeats and metrics, that this host is known to be unable to use now.
+pub(super) fn missing_addresses(cluster: &ClusterSettings, node: NodeId) -> Vec<SocketAddr> {
+    let mut addresses = cluster.addresses(node).to_vec();
+    addresses.extend(cluster.metrics(node));
+    addresses.retain(|address| Presence::of(address.ip()).is_ok_and(|found| found != Presence::Usable));
+    addresses
+}
+
+/// Keeps [`Findings::missing_addresses`] current. A reload cannot change the addresses.
+async fn watch_addresses(cluster: Arc<ClusterSettings>, me: NodeId, found: watch::Sender<Findings>) {
+    loop {
+        let missing = missing_addresses(&cluster, me);
+        found.send_modify(|findings| findings.missing_addresses = missing);
+        sleep(CHECK_INTERVAL).await;
     }
 }

@@ -4,6 +4,7 @@
 //! ```text
 //! error              why a daemon ends
 //! settings           the configuration
+//! networks           which networks work, and the advice about those that do not
 //! agent, ocf         conventions of OCF agents and systemd
 //! outcome            how a resource's programs end, and why operations fail
 //! policy  (pure)     placement, and each group's state machine
@@ -30,6 +31,7 @@ mod error;
 pub mod guard;
 pub mod journal;
 mod metrics;
+mod networks;
 mod ocf;
 pub mod outcome;
 pub mod policy;

@@ -2,8 +2,9 @@
 
 mod resources;
 
+use std::fmt;
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
@@ -11,17 +12,47 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 pub use self::resources::{Findings, check_resources};
+use super::checks::missing_addresses;
 use super::daemon::{control_socket, initiator_folder, membership_memory};
 use super::desired_state;
 use super::error::{EndError, ListenError};
+use super::networks;
 use super::settings::ClusterSettings;
 use crate::cluster::keys::NodeId;
 use crate::cluster::membership::driver;
+use crate::cluster::membership::driver::addresses::{bind_udp, is_any_assigned, listen_tcp};
 use crate::iscsi::engine::state::StateFolder;
 use crate::nbd::Socket;
 
-/// Checks that `node` can start, without changing anything, and returns its addresses whose port is already
-/// in use. If `elsewhere` is true, the node may run on another machine, so its addresses need not exist here.
+/// Something that [`check`] has found, and that need not keep the node from starting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Note {
+    /// The port of this address is in use.
+    InUse(SocketAddr),
+    /// The host cannot use this address of the node now.
+    Missing { node: String, address: SocketAddr },
+    /// The host has none of the node's addresses.
+    Elsewhere { node: String },
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InUse(address) => {
+                write!(f, "{address} is in use, by this node if it is running or by another program")
+            }
+            Self::Missing { node, address } => f.write_str(&networks::missing_address(node, *address)),
+            Self::Elsewhere { node } => write!(
+                f,
+                "this host has none of the addresses of {node}, so {node} would not start here; run the check \
+                 on its own host to include its ports and state directory"
+            ),
+        }
+    }
+}
+
+/// Checks that `node` can start, without changing anything. If `elsewhere` is true, the node may run on another
+/// machine. Otherwise this host must have at least one of its addresses.
 ///
 /// Fails with [`EndError::Local`] if a later start may succeed, and with [`EndError::Wrong`] otherwise.
 pub fn check(
@@ -29,7 +60,7 @@ pub fn check(
     node: NodeId,
     folder: &Path,
     elsewhere: bool,
-) -> Result<Vec<SocketAddr>, EndError> {
+) -> Result<Vec<Note>, EndError> {
     if let Some(file) = folder.ancestors().find(|above| above.exists()).filter(|above| !above.is_dir()) {
         return Err(EndError::Wrong(format!(
             "{}: cannot create the node's state directory: this is a file",
@@ -48,37 +79,61 @@ pub fn check(
             cluster.name_of(blocker)
         )));
     }
-    if UnixStream::connect(control_socket(folder)).is_ok() {
-        // Skip the address checks, because the node's own daemon is running and has bound the addresses.
-        return Ok(Vec::new());
+    let name = cluster.name_of(node);
+    let is_here = is_any_assigned(cluster.addresses(node))
+        .map_err(|error| EndError::Local(format!("cannot look up the addresses of this host: {error}")))?;
+    if !is_here && elsewhere {
+        return Ok(vec![Note::Elsewhere { node: name }]);
     }
-    let mut in_use = Vec::new();
-    for address in cluster.addresses(node) {
-        let bound = UdpSocket::bind(address)
-            .and_then(|_| if cluster.relays(node) { TcpListener::bind(address).map(drop) } else { Ok(()) });
+    if !is_here {
+        return Err(wrong_host(cluster, node));
+    }
+    let mut notes = Vec::new();
+    for address in missing_addresses(cluster, node) {
+        notes.push(Note::Missing { node: name.clone(), address });
+    }
+    if UnixStream::connect(control_socket(folder)).is_ok() {
+        // Skip the ports, because the node's own daemon is running and has bound them.
+        return Ok(notes);
+    }
+    for &address in cluster.addresses(node) {
+        let mut bound = bind_udp(address).map(drop);
+        if bound.is_ok() && cluster.relays(node) {
+            bound = listen_tcp(address).map(drop);
+        }
         match bound {
-            Err(error) if error.kind() == ErrorKind::AddrInUse => in_use.push(*address),
-            // The node runs on another machine, so skip the remaining address and state directory checks.
-            Err(error) if elsewhere && error.kind() == ErrorKind::AddrNotAvailable => return Ok(in_use),
-            Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
-                return Err(EndError::Local(format!(
-                    "{address}: this node's configured address does not exist on this host; select the right node with `--name`"
-                )));
-            }
+            Err(error) if error.kind() == ErrorKind::AddrInUse => notes.push(Note::InUse(address)),
             Err(error) => return Err(EndError::Local(format!("{address}: {error}"))),
             Ok(()) => {}
         }
     }
     writable(folder)?;
     if let Some(address) = cluster.metrics(node) {
-        match TcpListener::bind(address) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse => in_use.push(address),
-            Err(error) if elsewhere && error.kind() == ErrorKind::AddrNotAvailable => {}
+        match listen_tcp(address) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => notes.push(Note::InUse(address)),
             Err(error) => return Err(EndError::local(ListenError::Metrics(address, error))),
             Ok(_) => {}
         }
     }
-    Ok(in_use)
+    Ok(notes)
+}
+
+/// The refusal to run `node` on a host that has none of its addresses. It is not permanent, because the host
+/// may still be bringing its networks up.
+fn wrong_host(cluster: &ClusterSettings, node: NodeId) -> EndError {
+    let name = cluster.name_of(node);
+    let addresses: Vec<_> = cluster.addresses(node).iter().map(ToString::to_string).collect();
+    let local = cluster.nodes.values().find(|other| is_any_assigned(&other.addresses).unwrap_or(false));
+    let remedy = match local {
+        Some(other) => {
+            format!("it has an address of {0}, so use `--name {0}` if it is that node", other.name)
+        }
+        None => "bring one of its networks up, or select the right node with `--name`".to_owned(),
+    };
+    EndError::Local(format!(
+        "this host has none of the addresses of {name} ({}); {remedy}",
+        addresses.join(", ")
+    ))
 }
 
 /// Checks that the directory is writable or can be created.

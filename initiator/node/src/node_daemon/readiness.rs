@@ -60,11 +60,7 @@ impl fmt::Display for Failover {
 pub(super) fn predict(cluster: &ClusterSettings, group: &GroupSettings, situation: &Situation) -> Failover {
     let not_ready = |reason: String| Failover::without_successor(Readiness::NotReady, vec![reason]);
     if !situation.quorate {
-        let reason = situation.rivals.first().map_or_else(
-            || "this node has no quorum; start the other nodes, or ask one that has quorum".to_owned(),
-            |rival| absence(cluster, situation, *rival),
-        );
-        return Failover::without_successor(Readiness::Unknown, vec![reason]);
+        return Failover::without_successor(Readiness::Unknown, why_no_quorum(cluster, situation));
     }
     if situation.wishes.place(&group.name) == Place::Nowhere {
         return Failover::without_successor(Readiness::Stopped, Vec::new());
@@ -87,6 +83,27 @@ pub(super) fn predict(cluster: &ClusterSettings, group: &GroupSettings, situatio
         failover.reasons.extend(obstacles);
         failover
     })
+}
+
+/// Why this node has no quorum.
+fn why_no_quorum(cluster: &ClusterSettings, situation: &Situation) -> Vec<String> {
+    if let Some(rival) = situation.rivals.first() {
+        return vec![absence(cluster, situation, *rival)];
+    }
+    let mut reasons =
+        vec!["this node has no quorum; let it reach more nodes, or ask one that has quorum".to_owned()];
+    for &node in cluster.nodes.keys() {
+        if is_known_absent(situation, node) {
+            reasons.push(absence(cluster, situation, node));
+        }
+    }
+    reasons
+}
+
+/// Whether to report `node` as absent. Without quorum, this node cannot tell which nodes are members, but it
+/// knows which it cannot reach.
+fn is_known_absent(situation: &Situation, node: NodeId) -> bool {
+    !situation.members.contains_key(&node) && (situation.quorate || !situation.networks.is_linked(node))
 }
 
 /// The prediction for the loss of `owner`.
@@ -198,9 +215,10 @@ pub(super) fn problems(
     node: NodeId,
 ) -> Vec<String> {
     let Some(report) = situation.members.get(&node) else {
-        // Without quorum, this node cannot tell which nodes are members.
-        let is_known = situation.quorate || situation.excluded.contains(&node);
-        return is_known.then(|| absence(cluster, situation, node)).into_iter().collect();
+        return is_known_absent(situation, node)
+            .then(|| absence(cluster, situation, node))
+            .into_iter()
+            .collect();
     };
     let name = cluster.name_of(node);
     let mut problems = coordinator_problems(cluster, situation, node);
@@ -249,34 +267,64 @@ fn absence(cluster: &ClusterSettings, situation: &Situation, node: NodeId) -> St
             "{name} has another node list, or other votes, coordinators or timers{quorum}; {remedy}give all nodes the same file, and restart those whose file has changed"
         )
     } else {
-        format!("{name} is absent; start it, or compare its file and secret with this node's")
+        situation.networks.explain_absence(cluster, node)
     }
 }
 
-/// Decides when a changing prediction is worth a line in the log.
-#[derive(Default)]
-pub(super) struct Announcer(BTreeMap<String, Announced>);
+/// Decides when a changing prediction, or a change of the notes about the networks, is worth a line in the log.
+pub(super) struct Announcer {
+    groups: BTreeMap<String, Topic<Readiness>>,
+    /// Its state is whether there are any notes.
+    notes: Topic<bool>,
+}
 
-struct Announced {
-    state: Readiness,
-    since: Moment,
-    last: Option<(Failover, Moment)>,
+impl Default for Announcer {
+    fn default() -> Self {
+        // That there are no notes at the start is no news.
+        let last = Announced { state: false, reasons: Vec::new(), at: Moment::ZERO };
+        let notes = Topic { state: false, since: Moment::ZERO, last: Some(last) };
+        Self { groups: BTreeMap::new(), notes }
+    }
 }
 
 impl Announcer {
     /// Whether to log the group's present prediction now.
     pub(super) fn is_due(&mut self, now: Moment, group: &str, failover: &Failover) -> bool {
-        let first = Announced { state: failover.state, since: now, last: None };
-        let known = self.0.entry(group.to_owned()).or_insert(first);
-        if std::mem::replace(&mut known.state, failover.state) != failover.state {
-            known.since = now;
+        let first = Topic { state: failover.state, since: now, last: None };
+        let topic = self.groups.entry(group.to_owned()).or_insert(first);
+        topic.is_due(now, failover.state, &failover.reasons)
+    }
+
+    /// Whether to log `notes`, or that there are none any more, now.
+    pub(super) fn are_notes_due(&mut self, now: Moment, notes: &[String]) -> bool {
+        self.notes.is_due(now, !notes.is_empty(), notes)
+    }
+}
+
+/// Something whose lasting changes are logged.
+struct Topic<State> {
+    state: State,
+    since: Moment,
+    last: Option<Announced<State>>,
+}
+
+struct Announced<State> {
+    state: State,
+    reasons: Vec<String>,
+    at: Moment,
+}
+
+impl<State: Copy + PartialEq> Topic<State> {
+    fn is_due(&mut self, now: Moment, state: State, reasons: &[String]) -> bool {
+        if std::mem::replace(&mut self.state, state) != state {
+            self.since = now;
         }
-        let is_news = known.last.as_ref().is_none_or(|(last, at)| {
-            last.state != failover.state || (last.reasons != failover.reasons && now >= *at + WARNING_PAUSE)
+        let is_news = self.last.as_ref().is_none_or(|last| {
+            last.state != state || (last.reasons != reasons && now >= last.at + WARNING_PAUSE)
         });
-        let is_due = is_news && now >= known.since + SETTLE;
+        let is_due = is_news && now >= self.since + SETTLE;
         if is_due {
-            known.last = Some((failover.clone(), now));
+            self.last = Some(Announced { state, reasons: reasons.to_vec(), at: now });
         }
         is_due
     }

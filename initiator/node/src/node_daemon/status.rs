@@ -1,5 +1,5 @@
 //! The output of `cluster status`. It is the same on all nodes with quorum, except for the reporting node's
-//! name.
+//! name and what it says about its networks.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,10 @@ pub struct Status {
     pub view: Option<u64>,
     pub nodes: Vec<NodeStatus>,
     pub groups: Vec<GroupStatus>,
+    /// The faults of networks that the reporting node works around, each with a remedy. They do not fail
+    /// `cluster check`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,6 +144,7 @@ impl Status {
             view,
             nodes: spec.nodes.iter().map(node).collect(),
             groups: spec.groups.iter().map(group).collect(),
+            notes: situation.networks.notes(spec, me),
         }
     }
 

@@ -82,6 +82,7 @@ pub(super) async fn run(path: &Path, json: bool, moves: Option<u64>) -> Result<(
             "quorate": status.quorate,
             "nodes": nodes.collect::<Vec<_>>(),
             "groups": groups.collect::<Vec<_>>(),
+            "notes": status.notes,
             "moves": tried,
         }));
     }
@@ -89,7 +90,8 @@ pub(super) async fn run(path: &Path, json: bool, moves: Option<u64>) -> Result<(
         (true, _) => Ok(()),
         (false, true) => Err(Failure::local(format!("{} has failed the check", status.cluster))),
         (false, false) => {
-            Err(Failure::local(format!("{} has no quorum; start the other nodes", status.node)))
+            let remedy = "start the other nodes, or let their UDP heartbeats through the network";
+            Err(Failure::local(format!("{} has no quorum; {remedy}", status.node)))
         }
     }
 }
@@ -102,7 +104,7 @@ fn is_sound(status: &Status) -> bool {
         && status.nodes.iter().all(|node| node.problems.is_empty())
 }
 
-/// Prints each group's readiness with its reasons, and then the nodes' other problems.
+/// Prints each group's readiness with its reasons, then the nodes' other problems, and then the notes.
 pub(super) fn show_findings(status: &Status) {
     for GroupStatus { name, failover, .. } in &status.groups {
         output::line(format_args!("{name}: {failover}"));
@@ -111,6 +113,9 @@ pub(super) fn show_findings(status: &Status) {
     let is_shown = |problem| status.groups.iter().any(|group| group.failover.reasons.contains(problem));
     for problem in status.nodes.iter().flat_map(|node| &node.problems).filter(|problem| !is_shown(problem)) {
         output::line(format_args!("warning: {problem}"));
+    }
+    for note in &status.notes {
+        output::line(format_args!("note: {note}"));
     }
 }
 

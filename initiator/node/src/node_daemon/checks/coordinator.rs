@@ -118,7 +118,8 @@ impl Coordinator {
             Ok(Some(record)) if is_ours(&record) => {
                 let votes = self.cluster.nodes.get(&self.me).is_some_and(|node| node.votes > 0);
                 self.is_unlisted = votes && !record.nodes.contains(&self.me);
-                let problem = "it does not list this node yet; start the other nodes if any is off";
+                let problem = "it does not list this node yet; start the other nodes if any is off, or let their \
+                     heartbeats through";
                 return Ok(self.is_unlisted.then(|| problem.to_owned()));
             }
             Ok(_) => "it belongs to another cluster",

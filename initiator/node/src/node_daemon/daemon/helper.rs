@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use super::slot::Slot;
 use crate::cluster::keys::NodeId;
 use crate::cluster::membership::Secret;
+use crate::cluster::membership::driver::addresses::listen_tcp;
 use crate::node_daemon::error::ListenError;
 use crate::node_daemon::relay;
 use crate::node_daemon::settings::{ClusterSettings, PathLost};
@@ -32,12 +33,11 @@ impl Helper {
         if !self.listeners.is_empty() || !cluster.relays(me) {
             return Ok(());
         }
-        let listeners = cluster.addresses(me).iter().map(|address| {
-            let bound = TcpListener::bind(address)
-                .and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
-            bound.map_err(|error| ListenError::Relay(*address, error))
-        });
-        self.listeners = listeners.collect::<Result<_, _>>()?;
+        let mut listeners = Vec::new();
+        for &address in cluster.addresses(me) {
+            listeners.push(listen_tcp(address).map_err(|error| ListenError::Relay(address, error))?);
+        }
+        self.listeners = listeners;
         Ok(())
     }
 

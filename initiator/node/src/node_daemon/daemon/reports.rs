@@ -7,6 +7,7 @@ use super::slot::Slot;
 use crate::cluster::keys::NodeId;
 use crate::limits::REPORT_WAIT;
 use crate::node_daemon::journal::LOG_TARGET;
+use crate::node_daemon::networks::Networks;
 use crate::node_daemon::policy::{EventKind, Moment, Report, Share, Situation, Standing, marks, unshared};
 use crate::node_daemon::status::{Readiness, Status};
 
@@ -78,6 +79,8 @@ impl Daemon {
             let snapshot = self.snapshots.borrow();
             (snapshot.excluded.clone(), snapshot.rivals.clone())
         };
+        let missing = self.checks.missing_addresses();
+        let networks = Networks::new(&self.cluster, self.me, &self.snapshots.borrow(), missing);
         let mut situation = Situation {
             in_use: here.flat_map(|slot| &slot.disks).copied().collect(),
             quorate: self.view.is_some(),
@@ -88,6 +91,7 @@ impl Daemon {
             excluded,
             rivals,
             ended: self.ended_claims(),
+            networks,
         };
         self.silent.retain(|node, _| members.contains_key(node));
         for (node, life) in members.into_iter().filter(|(node, _)| *node != self.me) {
@@ -167,6 +171,14 @@ impl Daemon {
                 Readiness::NotReady | Readiness::Unknown => {
                     tracing::warn!(target: LOG_TARGET, "{}: {failover}: {}", group.name, failover.reasons.join(". "));
                 }
+            }
+        }
+        if self.announcer.are_notes_due(now, &status.notes) {
+            if status.notes.is_empty() {
+                tracing::info!(target: LOG_TARGET, "no fault of a network is known any more");
+            }
+            for note in &status.notes {
+                tracing::warn!(target: LOG_TARGET, "{note}");
             }
         }
         self.status.send_if_modified(|shown| {

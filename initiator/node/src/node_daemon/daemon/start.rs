@@ -15,6 +15,7 @@ use super::reload;
 use super::slot::{SlotFactory, log_cleanup, output};
 use super::{Daemon, EndError, Inbox, control_socket, initiator_folder, membership_memory};
 use crate::cluster::keys::{NodeId, Peers};
+use crate::cluster::membership::driver::addresses::listen_tcp;
 use crate::cluster::membership::driver::{CoordinatorUnit, Member, MemberConfig, StateFile};
 use crate::cluster::membership::{Config, Secret, Timing};
 use crate::iscsi::engine::Initiator;
@@ -128,7 +129,7 @@ pub async fn serve(
     }
     let mut exporter = None;
     if let Some(address) = cluster.metrics(node) {
-        let listener = TcpListener::bind(address).await;
+        let listener = listen_tcp(address).and_then(TcpListener::from_std);
         exporter = Some(listener.map_err(|error| EndError::local(ListenError::Metrics(address, error)))?);
     }
     let mut helper = Helper::new(factory.context.secret.clone());

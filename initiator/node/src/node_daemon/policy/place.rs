@@ -6,6 +6,7 @@ use super::can_block;
 use super::desired_state::{DesiredState, Place};
 use super::report::{Eligibility, Report, Share, Standing};
 use crate::cluster::keys::NodeId;
+use crate::node_daemon::networks::Networks;
 use crate::node_daemon::settings::GroupSettings;
 
 /// The cluster's state as seen by this node.
@@ -29,6 +30,8 @@ pub struct Situation {
     pub rivals: BTreeSet<NodeId>,
     /// The claims, as group and epoch, whose daemon has died and whose guard has ended all resources.
     pub ended: BTreeSet<(String, u32)>,
+    /// The state of the networks. It serves only for advice.
+    pub networks: Networks,
 }
 
 /// The result of the placement rule for one group.

@@ -1,5 +1,6 @@
 //! Tests of the checks before a node starts.
 
+use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt as _;
 
 use rustix::process::Uid;
@@ -28,12 +29,12 @@ fn startup_check_reports_problems_without_creating_files() {
     let in_use = taken.local_addr().unwrap();
     let address = in_use.to_string();
     let (own, node) = cluster(&address);
-    assert_eq!(check(&own, node, &state, false).unwrap(), [in_use]);
+    assert_eq!(check(&own, node, &state, false).unwrap(), [Note::InUse(in_use)]);
     drop(taken);
     assert_eq!(check(&own, node, &state, false).unwrap(), []);
     assert_eq!(run_check(&address, false), "");
     // No host has an address in TEST-NET-1 (RFC 5737).
-    assert!(run_check("192.0.2.1:7410", false).contains("does not exist on this host"));
+    assert!(run_check("192.0.2.1:7410", false).contains("has none of the addresses of a"));
     assert_eq!(run_check("192.0.2.1:7410", true), "", "a remote node's address was rejected");
     assert!(!folder.path().join("lab").exists());
     std::fs::create_dir_all(&state).unwrap();

@@ -11,10 +11,11 @@ use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::identities::Identities;
+use super::winners::Winners;
 use crate::block::delivery::designators;
 use crate::cluster::claim::driver::wire::{self, RecordPlace};
 use crate::cluster::claim::{Answer, Command};
-use crate::cluster::membership::{CoordinatorRequest, Proposal, Race, Reply, Verdict};
+use crate::cluster::membership::{Config, CoordinatorRequest, Proposal, Race, Reply, Verdict};
 use crate::iscsi::commands::ModeSenseCaching;
 use crate::iscsi::engine::Error;
 use crate::iscsi::engine::Initiator;
@@ -63,15 +64,11 @@ pub(super) struct Coordinators {
     limit: Duration,
     identities: Identities,
     units: Arc<[Coordinator]>,
+    pub(super) winners: Arc<parking_lot::Mutex<Winners>>,
 }
 
 impl Coordinators {
-    pub(super) fn new(
-        cluster: NonZeroU16,
-        limit: Duration,
-        units: Vec<CoordinatorUnit>,
-        identities: &Identities,
-    ) -> Self {
+    pub(super) fn new(config: &Config, units: Vec<CoordinatorUnit>, identities: &Identities) -> Self {
         let coordinator = |(index, unit)| Coordinator {
             unit,
             index,
@@ -79,7 +76,13 @@ impl Coordinators {
             link: Mutex::new(None),
         };
         let units = units.into_iter().enumerate().map(coordinator).collect();
-        Self { cluster, limit, identities: identities.clone(), units }
+        Self {
+            cluster: config.cluster,
+            limit: config.timing.limit(),
+            identities: identities.clone(),
+            units,
+            winners: Arc::new(parking_lot::Mutex::new(Winners::new(config.cluster, config.node))),
+        }
     }
 
     /// Keeps a session to each coordinator. Never returns.
@@ -145,6 +148,10 @@ impl Coordinators {
                         Reply::Block(block) if self.identities.is_foreign(coordinator.into(), &block) => {
                             race.skip(&block);
                             continue;
+                        }
+                        Reply::Block(block) => {
+                            self.winners.lock().note_block(coordinator, &block);
+                            Reply::Block(block)
                         }
                         reply => reply,
                     }

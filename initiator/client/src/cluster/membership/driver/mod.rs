@@ -8,10 +8,13 @@
 //! The state machine has its own thread, so that a busy application does not appear dead to its peers. Use
 //! [`Member::vouch`] to stop the heartbeats if the application hangs.
 
+#[doc(hidden)]
+pub mod addresses;
 mod coordinators;
 mod identities;
 mod state_file;
 mod task;
+mod winners;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -40,7 +43,8 @@ pub struct MemberConfig {
     pub config: Config,
     /// The cluster secret.
     pub secret: Secret,
-    /// The addresses of all nodes, including this one: one per network.
+    /// The addresses of all nodes, including this one: one per network. The host must have at least one of
+    /// this node's addresses at the start. The others are used whenever it has them.
     pub addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
     /// The node's state file.
     pub memory: StateFile,
@@ -72,7 +76,7 @@ pub enum MemberError {
         /// The number of coordinators in the configuration.
         coordinators: u8,
     },
-    /// A socket cannot be bound.
+    /// A socket cannot be bound, or the host has none of the node's addresses.
     #[error("{address}: {source}")]
     Bind {
         /// The local address.
@@ -119,6 +123,10 @@ pub struct Snapshot {
     /// The notes of dead peers; see [`Member::farewell`].
     #[doc(hidden)]
     pub farewells: Vec<Bytes>,
+    /// The peers that have won a coordinator without this node since their links last went down. Updates to it
+    /// do not wake watchers.
+    #[doc(hidden)]
+    pub winners: BTreeSet<NodeId>,
 }
 
 impl Snapshot {
@@ -157,7 +165,8 @@ impl Member {
     /// [`Member::snapshots`] for decisions.
     ///
     /// # Errors
-    /// Fails if the configuration is inconsistent, or a socket or the thread cannot be created.
+    /// Fails if the configuration is inconsistent, if the host has none of the node's addresses, or if a socket
+    /// or the thread cannot be created.
     pub fn start(config: MemberConfig) -> Result<(Self, broadcast::Receiver<Event>), MemberError> {
         let (requests, request_rx) = watch::channel(Requests::default());
         let (snapshot, snapshots) = watch::channel(Snapshot::default());

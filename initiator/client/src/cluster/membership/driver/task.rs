@@ -1,6 +1,7 @@
 //! The event loop that connects the machine to sockets, state file, coordinators and clock.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket as StdSocket};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use tokio::runtime::Builder;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::sleep;
 
+use super::addresses::{bind_udp, is_any_assigned};
 use super::coordinators::Coordinators;
 use super::state_file::StateFile;
 use super::{Identities, MemberConfig, MemberError, Requests, Snapshot, now};
@@ -60,14 +62,8 @@ pub(super) fn start(
             return Err(MemberError::Addresses { node, addresses: of, networks });
         }
     }
-    let bind = |&address: &SocketAddr| {
-        let socket =
-            StdSocket::bind(address).and_then(|socket| socket.set_nonblocking(true).map(|()| socket));
-        socket.map_err(|source| MemberError::Bind { address, source })
-    };
-    let sockets: Vec<StdSocket> =
-        addresses.get(&config.node).into_iter().flatten().map(bind).collect::<Result<_, _>>()?;
-    let coordinators = Coordinators::new(config.cluster, config.timing.limit(), units, identities);
+    let sockets = bind_all(addresses.get(&config.node).map_or(&[], Vec::as_slice))?;
+    let coordinators = Coordinators::new(&config, units, identities);
     let retry_pause = config.timing.interval;
     let machine = Machine::new(config, secret, memory.before, now())?;
     let incarnation = machine.incarnation();
@@ -98,6 +94,20 @@ pub(super) fn start(
     };
     std::thread::Builder::new().name("membership".into()).spawn(run).map_err(MemberError::Thread)?;
     Ok(incarnation)
+}
+
+/// Binds a socket to each of this node's addresses, of which the host must have at least one.
+fn bind_all(addresses: &[SocketAddr]) -> Result<Vec<StdSocket>, MemberError> {
+    if let Some(&address) = addresses.first()
+        && !is_any_assigned(addresses).map_err(|source| MemberError::Bind { address, source })?
+    {
+        return Err(MemberError::Bind { address, source: ErrorKind::AddrNotAvailable.into() });
+    }
+    let mut sockets = Vec::new();
+    for &address in addresses {
+        sockets.push(bind_udp(address).map_err(|source| MemberError::Bind { address, source })?);
+    }
+    Ok(sockets)
 }
 
 impl Task {
@@ -221,6 +231,7 @@ impl Task {
             for event in &news {
                 match event {
                     Event::State(state) => drop(snapshot.states.insert(state.node, state.clone())),
+                    Event::Suspected(node) => self.coordinators.winners.lock().forget(*node),
                     Event::Usurped { known } => snapshot.unique = Some(Err(*known)),
                     _ => {}
                 }
@@ -256,6 +267,7 @@ impl Task {
             (snapshot.until, snapshot.left) = (until, left);
             if news || peers {
                 snapshot.peers = self.machine.peers();
+                snapshot.winners.clone_from(self.coordinators.winners.lock().nodes());
             }
             changed
         });
