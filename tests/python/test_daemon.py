@@ -288,6 +288,16 @@ def test_stopped_daemon_closes_and_parks(daemons, lunkeep_target, lunkeep_disk, 
     assert '"parked"' in lunkeep_target.run_initiator("b", "claim", lunkeep_disk.url, "--status", "--json").stdout
 
 
+def test_daemon_with_a_helper_stops_cleanly(daemons, lunkeep_disk):
+    helper = "    os.system('sleep 100 &')\n    try:"
+    script = daemons.directory / "helped.py"
+    script.write_text(TICKER.replace("    try:", helper))
+    a = daemons.start("a", script, "a", lunkeep_disk.url)
+    wait_until(lambda: daemons.lines("a"))
+    a.terminate()
+    assert a.wait(60) == 0
+
+
 def test_claim_outlasts_sigterm_of_service_manager(lunkeep_disk):
     def ignores_sigterm(pid):
         ignored = Path(f"/proc/{pid}/status").read_text().split("SigIgn:")[1].split()[0]

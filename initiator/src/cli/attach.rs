@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use super::connection::ConnectionArguments;
 use super::device::{self, Opened, PathArguments};
 use super::failure::{Exit, Failure};
-use super::job::{GraceArguments, Job, JobArguments, Limits};
+use super::job::{GraceArguments, Job, JobArguments, Limits, SUPERVISION_HELP, interrupted};
 use super::place::{Place, exit_code};
 use super::signals::Signals;
 use super::{argument, output, size, url};
@@ -26,6 +26,7 @@ use crate::nbd::{Export, Server};
 use crate::tasks;
 
 #[derive(Debug, Args)]
+#[command(after_long_help = SUPERVISION_HELP)]
 pub(super) struct Arguments {
     /// iscsi://[user[%password]@]host[:port]/target/lun, or env:NAME for the URL in that variable
     #[arg(value_parser = RedactingParser(argument::url))]
@@ -87,12 +88,13 @@ async fn open(arguments: &Arguments) -> Result<(Attached, Vec<Attached>), Failur
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let mut signals = Signals::listen()?;
+    let mut signals = Signals::listen_as_supervisor()?;
     let (place, socket) = Place::bind(arguments.socket.as_deref())?;
-    let (first, more) = tokio::select! {
-        opened = open(arguments) => opened?,
-        () = signals.next() => return Ok(Exit::Success.into()),
+    let Some(opened) = signals.unless_stopped(open(arguments)).await else {
+        // Without COMMAND, a signal is the ordinary way to end.
+        return Ok(if arguments.command.is_empty() { Exit::Success.into() } else { interrupted() });
     };
+    let (first, more) = opened?;
     let mut server = Server::new(socket, first.export(arguments))?;
     for attached in &more {
         server = server.and(attached.export(arguments))?;
@@ -105,7 +107,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     }
     // Flush and log out even if `serve` failed, but exit with the error from `serve`. A failed logout after a
     // successful flush loses no data.
-    let ended = end([first].into_iter().chain(more), unflushed, &mut signals).await;
+    let ended = end([first].into_iter().chain(more).collect(), unflushed, &mut signals).await;
     if let (Err(_), Err(failure)) = (&result, &ended) {
         output::error(failure);
     }
@@ -134,7 +136,8 @@ async fn serve(
     // Run COMMAND in the foreground and without a watchdog timeout, so that Ctrl-Z can suspend it. This is
     // safe because `attach` holds no reservation that another node could take over.
     let flags = JobArguments { grace: arguments.grace, foreground: true, allow_overlap: true };
-    let mut job = Job::start(&arguments.command, variables, flags, Limits::default()).await?;
+    let job = Job::start(&arguments.command, variables, flags, Limits::default(), signals).await?;
+    let Some(mut job) = job else { return Ok(interrupted()) };
     if !job.has_command() || arguments.connection.json {
         announce(arguments, first, more, place);
     }
@@ -181,13 +184,13 @@ async fn disk_ended(events: &mut Receiver<Event>, device: &Arc<dyn BlockDevice>)
 
 /// Flushes any writes that clients left unflushed, and logs out.
 async fn end(
-    all: impl Iterator<Item = Attached>,
+    all: Vec<Attached>,
     unflushed: impl Fn(usize) -> bool,
     signals: &mut Signals,
 ) -> Result<(), Failure> {
-    let orderly = async {
+    let flushes = async {
         let mut result = Ok(());
-        for (index, Attached { lun, opened, .. }) in all.enumerate() {
+        for (index, Attached { lun, opened, .. }) in all.iter().enumerate() {
             // Flush only if there are unflushed writes, because a flush fails if another node has reserved
             // the LUN in the meantime.
             if unflushed(index) {
@@ -195,14 +198,17 @@ async fn end(
                 let failed = |error| Failure::from(error).while_doing(format_args!("LUN {lun}"));
                 result = result.and(flushed.map_err(failed));
             }
-            opened.close().await;
         }
         result
     };
-    tokio::select! {
-        ended = orderly => ended,
-        () = signals.second() => Err(second_signal_error()),
+    let flushed = tokio::select! {
+        flushed = flushes => flushed,
+        () = signals.second() => return Err(second_signal_error()),
+    };
+    for attached in all {
+        signals.tidy(attached.opened.close()).await;
     }
+    flushed
 }
 
 fn second_signal_error() -> Failure {

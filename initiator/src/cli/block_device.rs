@@ -10,6 +10,7 @@ use super::failure::Failure;
 use super::output;
 use super::signals::Signals;
 use crate::nbd::local;
+use crate::supervisor::ignore_signals;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -47,6 +48,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
             let server = server.ok_or_else(|| Failure::usage(format!("{socket_variable} is not set")))?;
             // Set the process name, which would otherwise be `exe` because it was started as /proc/self/exe.
             let _ = rustix::thread::set_name(c"lunkeep-device");
+            // A reload that is sent to every process of a service must not take its disk away.
+            let _handlers = ignore_signals().map_err(|error| Failure::at(link, error))?;
             let mut signals = Signals::listen()?;
             local::run(link, &server, arguments.timeout, signals.next()).await
         }

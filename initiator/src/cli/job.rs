@@ -1,10 +1,11 @@
-//! The COMMAND of `claim`, `lock` and `attach`: its flags, its lease, and the signals that stop it.
+//! The COMMAND of `claim`, `lock` and `attach`: its flags, its lease, and the signals that it gets.
 //!
 //! Each of these subcommands runs [`Job::wait`] concurrently with a future that resolves when the disk
 //! becomes unusable, and then calls [`Job::stop`]. The job passes each renewal of the claims' leases on to the
 //! supervisor, which suspends COMMAND when they stay away, even if this process is frozen.
 
 use std::ffi::OsString;
+use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
@@ -15,7 +16,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
 
 use super::failure::{Exit, Failure};
 use super::output;
-use super::signals::Signals;
+use super::signals::{Arrival, Signals, Wish};
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{self, Phase};
 use crate::limits::LOCK_COMMAND_LIMIT;
@@ -24,13 +25,18 @@ use crate::supervisor::{Lease, Request, Status, now};
 
 /// The longest interval between two messages that show the supervisor that this process is running.
 const RENEWAL: Duration = Duration::from_millis(250);
-/// Signals that arrive within this interval count as one, because timeout(1) signals both its child and its
-/// process group.
-const SAME_SIGNAL: Duration = Duration::from_millis(100);
 /// How long to wait for killed processes to exit before the user may abort the wait with another signal.
 const KILL_WAIT: Duration = Duration::from_secs(1);
 /// How often the lease may run out while the supervisor starts, before COMMAND is given up.
 const STARTS_MAX: u32 = 16;
+/// The most processes that a message names.
+const NAMED_MAX: usize = 8;
+
+/// The paragraph of `--help` on how COMMAND is supervised.
+pub(super) const SUPERVISION_HELP: &str = "\
+SIGINT, SIGTERM and a closed terminal stop COMMAND, or end the wait before it. SIGHUP, SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH and SIGQUIT are passed \
+on to COMMAND; while none runs, SIGQUIT ends the wait and the others are ignored. COMMAND must not put itself in the background: processes that \
+outlive it are stopped and named.";
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct GraceArguments {
@@ -132,6 +138,11 @@ impl Limits {
     }
 }
 
+/// The exit code of `lock` and `attach` if a signal keeps COMMAND from starting: a shell's code for SIGINT.
+pub(super) fn interrupted() -> ExitCode {
+    130.into()
+}
+
 pub(super) fn lost_before_start() -> Failure {
     Failure { exit: Exit::ClaimLost, message: "the claim was lost before the command started".into() }
 }
@@ -170,19 +181,24 @@ pub(super) struct Job {
     /// The end of the lease that the supervisor was last given.
     suspend_at: Duration,
     renewals: Interval,
-    last_signal: Option<Instant>,
+    /// COMMAND shares this process's group, so the terminal signals it directly.
+    is_foreground: bool,
+    /// COMMAND has exited by itself and left processes running, which were stopped.
+    has_left_processes: bool,
     /// The reason why the supervisor's lease expired, or `None` if it has not expired.
     expiry: Option<String>,
 }
 
 impl Job {
-    /// Starts the command line `words`, unless it is empty, with `variables` added to the environment.
+    /// Starts the command line `words`, unless it is empty, with `variables` added to the environment. Returns
+    /// `None` if a request to stop arrives before COMMAND has started.
     pub(super) async fn start(
         words: &[OsString],
         variables: Vec<(&str, OsString)>,
         arguments: JobArguments,
         mut limits: Limits,
-    ) -> Result<Self, Failure> {
+        signals: &mut Signals,
+    ) -> Result<Option<Self>, Failure> {
         let grace = Duration::from_secs(arguments.grace.grace);
         let mut suspend_at = Duration::ZERO;
         let mut command = None;
@@ -194,7 +210,8 @@ impl Job {
                 foreground: arguments.foreground,
             };
             for _ in 0..STARTS_MAX {
-                limits.valid().await?;
+                let Some(valid) = signals.unless_stopped(limits.valid()).await else { return Ok(None) };
+                valid?;
                 let lease = || {
                     let lease = limits.deadlines(suspend_at, grace);
                     suspend_at = lease.suspend_at;
@@ -210,8 +227,17 @@ impl Job {
         }
         let mut renewals = interval(RENEWAL);
         renewals.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let stage = Stage::Running;
-        Ok(Self { command, stage, grace, limits, suspend_at, renewals, last_signal: None, expiry: None })
+        Ok(Some(Self {
+            command,
+            stage: Stage::Running,
+            grace,
+            limits,
+            suspend_at,
+            renewals,
+            is_foreground: arguments.foreground,
+            has_left_processes: false,
+            expiry: None,
+        }))
     }
 
     pub(super) const fn has_command(&self) -> bool {
@@ -220,6 +246,10 @@ impl Job {
 
     pub(super) fn expiry(&self) -> Option<&str> {
         self.expiry.as_deref()
+    }
+
+    pub(super) const fn has_left_processes(&self) -> bool {
+        self.has_left_processes
     }
 
     pub(super) const fn is_abandoned(&self) -> bool {
@@ -244,14 +274,40 @@ impl Job {
                     Event::Expired(lease) => {
                         return Outcome::Expired(self.expiry.insert(self.limits.explain(lease)).clone());
                     }
+                    Event::LeftBehind(names) => self.report_left_behind(names),
                     Event::Ended(status) => self.stage = Stage::Ended(Some(status)),
                     Event::Orphaned => self.stage = Stage::Ended(None),
                 },
                 _ = self.renewals.tick() => self.renew(),
                 () = self.limits.changed() => self.renew(),
-                () = signals.next() => self.escalate(),
+                wish = signals.wish() => match wish {
+                    Wish::Stop => self.escalate(),
+                    Wish::PassOn(arrival) => self.pass_on(arrival),
+                },
             }
         }
+    }
+
+    fn pass_on(&self, arrival: Arrival) {
+        let has_it_already = arrival.is_from_terminal && self.is_foreground;
+        if let Some(command) = &self.command
+            && !has_it_already
+        {
+            command.request(Request::Signal(arrival.signal.as_raw()));
+        }
+    }
+
+    fn report_left_behind(&mut self, mut names: Vec<String>) {
+        self.has_left_processes = true;
+        if names.len() > NAMED_MAX {
+            let more = names.split_off(NAMED_MAX).len();
+            names.push(format!("{more} more"));
+        }
+        output::note(format_args!(
+            "warning: the command has exited, so the processes that it left in the background are stopped: {}. \
+             To keep a service running, start it in the foreground",
+            names.join(", ")
+        ));
     }
 
     fn renew(&mut self) {
@@ -266,10 +322,6 @@ impl Job {
     }
 
     fn escalate(&mut self) {
-        if self.last_signal.is_some_and(|last| last.elapsed() < SAME_SIGNAL) {
-            return;
-        }
-        self.last_signal = Some(Instant::now());
         match self.stage {
             Stage::Running => {
                 if now() >= self.suspend_at {
@@ -328,7 +380,7 @@ pub(super) async fn unconfirmed(lun: &Claimed, patience: Duration) {
 }
 
 /// Runs the hidden `supervise` subcommand, outside the tokio runtime that other subcommands use.
-pub(super) fn run_supervisor() -> Result<std::process::ExitCode, Failure> {
+pub(super) fn run_supervisor() -> Result<ExitCode, Failure> {
     command::main().map_err(|error| Failure::local(format!("the supervisor process failed: {error}")))?;
     Ok(Exit::Success.into())
 }

@@ -191,7 +191,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         .enable_all()
         .build()
         .map_err(|error| Failure::local(format!("cannot start: {error}")))?;
-    runtime.block_on(async {
+    let result = runtime.block_on(async {
         let done = match command {
             Command::Attach(arguments) => return attach::run(&arguments).await,
             Command::Lock(arguments) => return lock::run(&arguments).await,
@@ -215,7 +215,12 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Command::Supervise => return job::run_supervisor(),
         };
         done.map(|()| Exit::Success.into())
-    })
+    });
+    if exports {
+        // Dropping the runtime would wait for a name lookup that a signal has abandoned.
+        runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+    }
+    result
 }
 
 #[cfg(test)]

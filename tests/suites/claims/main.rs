@@ -1,8 +1,10 @@
 //! Tests of claims and locks: cluster simulations that run the initiator's state machines against the
 //! target's device server, and tests with real processes.
 
+mod background;
 mod contention;
 mod identity;
+mod interruptions;
 mod layouts;
 mod leases;
 mod locks;
@@ -14,6 +16,7 @@ mod redirect;
 mod release;
 mod sabotage;
 mod san;
+mod signals;
 mod simulated;
 mod sockets;
 mod standby;

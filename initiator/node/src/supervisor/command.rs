@@ -85,10 +85,12 @@ fn receive_input() -> io::Result<OwnedFd> {
 }
 
 /// What [`Supervised::next`] reports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The lease was not renewed in time, so the program and its descendants are being terminated.
     Expired(Lease),
+    /// The program has exited by itself, and the descendants with these names and IDs are being stopped.
+    LeftBehind(Vec<String>),
     /// The whole tree has exited.
     Ended(Status),
     /// The supervisor died, and this process has killed the tree.
@@ -163,6 +165,7 @@ impl Supervised {
     pub async fn next(&mut self) -> Event {
         let event = match self.receive().await {
             Some(Reply::Expired(lease)) => return Event::Expired(lease),
+            Some(Reply::LeftBehind(names)) => return Event::LeftBehind(names),
             Some(Reply::Ended(status)) => Event::Ended(status),
             _ => Event::Orphaned,
         };
@@ -218,7 +221,8 @@ impl Backstop {
     /// negated process group ID.
     fn start(victim: i32) -> Option<Self> {
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", "trap '' HUP INT TERM; read -r _ || kill -s KILL -- \"$0\"", &victim.to_string()]);
+        let script = "trap '' HUP INT QUIT TERM USR1 USR2 ALRM; read -r _ || kill -s KILL -- \"$0\"";
+        shell.args(["-c", script, &victim.to_string()]);
         shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
         children::spawn(&mut shell).map(Self).ok()
     }

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | The [`Lease`] is not renewed | SIGSTOP, and SIGCONT at a later renewal |
 //! | The owner requests it, or hangs for too long | SIGTERM unless suspended, and SIGKILL after the grace time |
-//! | The program exits and leaves descendants | The same, unless they are to be kept |
+//! | The program exits and leaves descendants | The same, unless they are to be kept; the owner is told which |
 //! | The owner dies | SIGKILL |
 //! | The supervisor dies | SIGKILL from the owner, which is a subreaper too ([`children`]) |
 //!
@@ -23,12 +23,14 @@ pub mod children;
 pub mod command;
 mod process;
 mod protocol;
+mod signals;
 mod suspension;
 pub(crate) mod tree;
 
 pub use process::own_program;
-pub(crate) use process::{ignore_signals, serve};
+pub(crate) use process::serve;
 pub use protocol::{Lease, Request, Status, send};
 pub(crate) use protocol::{Reply, Start, forward, standard_input};
+pub use signals::{ignore_signals, passed_on};
 
 pub use crate::cluster::membership::driver::now;

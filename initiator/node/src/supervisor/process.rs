@@ -1,19 +1,21 @@
 //! The supervisor process.
 
 use std::io;
+use std::mem::take;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
 use std::time::Duration;
 
 use procfs::process::Process;
-use rustix::process::{Pid, Signal, WaitStatus, kill_process_group};
+use rustix::process::{Pid, Signal, WaitStatus, kill_process, kill_process_group};
 use rustix::thread::set_name;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, BufReader, Lines};
-use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::protocol::{Lease, Reply, Request, Start, Status, send, standard_input};
+use super::signals::ignore_signals;
 use super::suspension::Suspension;
 use super::tree;
 use crate::cluster::membership::driver::now;
@@ -31,15 +33,6 @@ pub fn own_program(subcommand: &str) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("lunkeep-initiator").arg(subcommand);
     command
-}
-
-/// Catches the signals that a service manager or a terminal sends to every process.
-pub(crate) fn ignore_signals() -> io::Result<Vec<unix::Signal>> {
-    // A signal that is already ignored, as under nohup(1), must stay ignored: children inherit an ignored
-    // signal, but not a handler.
-    let ignored = Process::myself().and_then(|process| process.status()).map_or(0, |status| status.sigign);
-    let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup(), SignalKind::quit()];
-    kinds.into_iter().filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0).map(signal).collect()
 }
 
 /// Supervises one program on behalf of the parent process, which sends requests over the socket on standard
@@ -92,6 +85,12 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
         if matches!(action, None | Some(Action::Terminate)) {
             suspension.take().into_iter().for_each(Suspension::resume);
         }
+        if matches!(action, Some(Action::Terminate | Action::Kill)) && take(&mut schedule.has_leftovers) {
+            let names = tree::describe_descendants();
+            if !names.is_empty() {
+                drop(send(&mut writer, &Reply::LeftBehind(names)).await);
+            }
+        }
         match action {
             Some(Action::Suspend) => match &mut suspension {
                 Some(suspension) => suspension.enforce(child_changed),
@@ -120,11 +119,23 @@ async fn supervise<P: DeserializeOwned>(spawn: impl FnOnce(P) -> io::Result<Chil
         tokio::select! {
             request = receive(&mut requests), if has_owner => {
                 has_owner = request.is_some();
+                // Once the program has been reaped, its ID may belong to another process.
+                if let (Some(Request::Signal(number)), None) = (request, status) {
+                    pass_on(program, number);
+                }
                 schedule.request(now(), request.unwrap_or(Request::Kill));
             }
             _ = exits.recv() => child_changed = true,
             () = sleep(schedule.pause(now(), suspension.is_some())) => {}
         }
+    }
+}
+
+fn pass_on(program: Pid, number: i32) {
+    let Some(signal) = Signal::from_named_raw(number) else { return };
+    // This fails if the program has become another user.
+    if let Err(error) = kill_process(program, signal) {
+        tracing::warn!("cannot pass signal {number} on to the command: {error}");
     }
 }
 
@@ -159,11 +170,19 @@ struct Schedule {
     kill_at: Duration,
     /// SIGTERM has been sent; it is sent once.
     terminated: bool,
+    /// The tree is being stopped only because the program has exited, and the owner has yet to be told.
+    has_leftovers: bool,
 }
 
 impl Schedule {
     const fn new(lease: Lease) -> Self {
-        Self { lease, terminate_at: Duration::MAX, kill_at: Duration::MAX, terminated: false }
+        Self {
+            lease,
+            terminate_at: Duration::MAX,
+            kill_at: Duration::MAX,
+            terminated: false,
+            has_leftovers: false,
+        }
     }
 
     fn is_stopping(&self) -> bool {
@@ -176,9 +195,13 @@ impl Schedule {
     }
 
     fn request(&mut self, now: Duration, request: Request) {
+        if matches!(request, Request::Terminate { .. } | Request::Kill) {
+            // A service manager signals all processes at once, so the program may exit just before this request.
+            self.has_leftovers = false;
+        }
         match request {
             Request::Renew(lease) if now < self.lease_end() => self.lease = lease,
-            Request::Renew(_) => {}
+            Request::Renew(_) | Request::Signal(_) => {}
             Request::Terminate { grace } => self.stop(now, now.saturating_add(grace)),
             Request::Revoke => self.stop(Duration::MAX, self.lease.suspend_at.max(now)),
             Request::Kill => self.stop(Duration::MAX, now),
@@ -192,6 +215,7 @@ impl Schedule {
         if !self.is_stopping() {
             let terminate_at = now + LINGER.min(grace);
             self.stop(terminate_at, terminate_at.saturating_add(grace));
+            self.has_leftovers = true;
         }
     }
 
@@ -316,6 +340,15 @@ mod tests {
         assert_eq!(actions(&mut schedule, 1), [(1, Terminate)]);
         schedule.request(at(70), Request::Kill);
         assert_eq!(actions(&mut schedule, 70), [(70, Kill)]);
+    }
+
+    #[test]
+    fn descendants_are_not_leftovers_if_the_owner_stops_them() {
+        let mut schedule = Schedule::new(Lease::UNLIMITED);
+        schedule.program_exited(at(1), at(5));
+        assert!(schedule.has_leftovers);
+        schedule.request(at(1), Request::Terminate { grace: at(5) });
+        assert!(!schedule.has_leftovers);
     }
 
     #[test]

@@ -31,6 +31,9 @@ pub enum Request {
     /// The lease will not be renewed, so SIGKILL replaces the suspension.
     Revoke,
     Kill,
+    /// Sends the signal with this number to the program alone, unless it has exited. Its descendants are left
+    /// out, because a reload signal would kill a service's workers.
+    Signal(i32),
 }
 
 /// The times, on the clock of [`now`](super::now), at which the supervisor sends SIGSTOP, SIGTERM and SIGKILL to the
@@ -57,6 +60,9 @@ pub(crate) enum Reply {
     /// This lease was not renewed in time, and the tree is being stopped. In place of `Started`, it is the
     /// last reply.
     Expired(Lease),
+    /// The program has exited by itself, and these descendants are about to be stopped. Each is given as its
+    /// name and ID.
+    LeftBehind(Vec<String>),
     /// The program has exited. So have its descendants, unless `Start::leftovers` lets them keep running.
     /// This is the last reply.
     Ended(Status),

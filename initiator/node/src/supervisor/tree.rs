@@ -36,6 +36,12 @@ pub(super) fn terminate(program: Pid) {
     }
 }
 
+/// The name and ID of each live descendant of this process, for a message.
+pub(super) fn describe_descendants() -> Vec<String> {
+    let found = search(getpid(), &[]).unwrap_or_default();
+    found.iter().map(|process| format!("{} (PID {})", process.name, process.pid.as_raw_nonzero())).collect()
+}
+
 /// Scans /proc once for descendants of this process, sends them SIGKILL, and returns their PIDs.
 pub(super) fn kill_once() -> Vec<Pid> {
     let alive = below(getpid(), &[]).unwrap_or_default();
@@ -128,6 +134,7 @@ pub(super) fn below(root: Pid, spared: &[Pid]) -> io::Result<Vec<Pid>> {
 
 pub(super) struct Found {
     pub(super) pid: Pid,
+    name: String,
     pub(super) group: i32,
     pub(super) is_stopped: bool,
     pub(super) has_threads: bool,
@@ -170,6 +177,7 @@ fn walk(root: Pid, spared: &[Pid], mut children: impl FnMut(i32) -> Vec<Stat>) -
             if !has_ended(stat.state, stat.num_threads) {
                 found.push(Found {
                     pid,
+                    name: stat.comm,
                     group: stat.pgrp,
                     is_stopped: stat.state == 'T',
                     has_threads: stat.num_threads > 1,

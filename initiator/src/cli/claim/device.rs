@@ -27,25 +27,27 @@ pub(super) fn check(link: &Path) -> Result<(), Failure> {
 }
 
 impl Device {
-    /// Returns when the device is ready. The device fails its I/O if this process does not respond for
-    /// `silence` seconds.
-    pub(super) async fn attach(link: &Path, socket: &Path, silence: u64) -> Result<Self, Failure> {
+    /// Starts to set the device up. It fails its I/O if this process does not respond for `silence` seconds.
+    pub(super) fn start(link: &Path, socket: &Path, silence: u64) -> Result<Self, Failure> {
         let link = std::path::absolute(link).map_err(|error| Failure::at(link, error))?;
         let mut device = Self { link, socket: socket.to_owned(), process: None, aborting: None };
         device.process = Some(device.helper("run", &["--timeout", &silence.to_string()])?);
-        let link = device.link.clone();
+        Ok(device)
+    }
+
+    /// Waits until the device can be used. If this fails or is cancelled, the device must still be detached.
+    pub(super) async fn ready(&mut self) -> Result<(), Failure> {
+        let link = self.link.clone();
+        let socket = self.socket.clone();
         // Poll without a timeout, because each step of the helper process has its own timeout.
         let ready = async {
-            while local::status(&link, Some(socket)).await.is_err() {
+            while local::status(&link, Some(&socket)).await.is_err() {
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;
             }
         };
         tokio::select! {
-            () = ready => Ok(device),
-            _ = device.failed() => {
-                drop(device.detach().await);
-                Err(Failure::at(&link, "the block device could not be set up"))
-            }
+            () = ready => Ok(()),
+            _ = self.failed() => Err(Failure::at(&link, "the block device could not be set up")),
         }
     }
 

@@ -16,8 +16,9 @@ use super::super::place::exit_code;
 use super::super::signals::Signals;
 use super::exports::{Exports, Fault};
 use super::report::Reporter;
+use super::withdrawal::{give_back, withdraw};
 use super::{Arguments, ENDING, supervision};
-use crate::api::claim_set::ClaimSet;
+use crate::api::open_set::OpenSet;
 use crate::block::{BlockDevice as _, Cause, Event as DeviceEvent, Io, IoError};
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{Event, Phase};
@@ -29,33 +30,31 @@ pub(super) type Claiming<'a> = Pin<Box<dyn Future<Output = Result<u32, Failure>>
 /// another node may claim them.
 pub(super) async fn run(
     arguments: &Arguments,
-    set: &ClaimSet,
+    set: &OpenSet,
     (epoch, claiming): (Option<u32>, Option<Claiming<'_>>),
     events: Vec<Receiver<Event>>,
     reporter: &Reporter,
     signals: &mut Signals,
 ) -> Result<ExitCode, Failure> {
-    let ready = if epoch.is_some() { ready(arguments, set, signals).await } else { Ok(()) };
+    let ready = match epoch {
+        Some(_) => signals.unless_stopped(ready(arguments, set)).await,
+        None => Some(Ok(())),
+    };
+    let Some(ready) = ready else { return Err(withdraw(set, reporter, signals).await) };
     let mut exports = match ready.and_then(|()| Exports::start(arguments, set)) {
         Ok(exported) => exported,
         Err(failure) if matches!(failure.exit, Exit::ClaimLost | Exit::Unreachable) => return Err(failure),
         Err(failure) => return leave(arguments, set, reporter, signals).await.and(Err(failure)),
     };
-    let job = async {
-        exports.attach(arguments).await?;
-        let named = exports.variables();
-        let mut variables: Vec<_> =
-            named.iter().map(|(name, value)| (name.as_str(), value.clone())).collect();
-        if let Some(epoch) = epoch {
-            let own = set.first().status().borrow().key.unwrap_or_default();
-            variables.push(("LUNKEEP_EPOCH", epoch.to_string().into()));
-            variables.push(("LUNKEEP_KEY", own.to_string().into()));
+    let Some(job) = start_job(arguments, set, epoch, &mut exports, signals).await.transpose() else {
+        // Aborted devices are removed without a flush, which would wait for the target.
+        exports.abort_devices();
+        tokio::select! {
+            _ = exports.detach() => {}
+            () = signals.second() => return Err(second_signal_error()),
         }
-        variables.extend(arguments.status_socket.iter().map(|path| ("LUNKEEP_STATUS_SOCKET", path.into())));
-        let limits = supervision::limits(arguments, set);
-        Job::start(&arguments.command, variables, arguments.supervision.job, limits).await
-    }
-    .await;
+        return Err(withdraw(set, reporter, signals).await);
+    };
     let access = exports.access();
     let granted = |epoch| reporter.claimed(epoch, &access, arguments.command.is_empty());
     let mut result = match job {
@@ -68,6 +67,11 @@ pub(super) async fn run(
     };
     if matches!(&result, Err(failure) if failure.exit == Exit::Lost) {
         // Return without giving up the claim, because some of COMMAND's processes have not exited.
+        return result.map(ExitCode::from);
+    }
+    if arguments.early && result.is_ok() && signals.is_stopping() && awaits_grant(set) {
+        // Under `--early`, COMMAND's queued requests would wait for a grant that is no longer wanted.
+        give_back(set, reporter, signals).await?;
         return result.map(ExitCode::from);
     }
     let detached = tokio::select! {
@@ -87,7 +91,7 @@ pub(super) async fn run(
         let failure = if lost { result.err() } else { None };
         let failure = failure.unwrap_or_else(|| lost_writes(reporter, ""));
         // Give up the claim, so that any node can claim the LUN and run crash recovery on its data.
-        drop(timeout(ENDING, set.park()).await);
+        signals.tidy(timeout(ENDING, set.park())).await;
         return Err(failure);
     }
     if !lost {
@@ -96,18 +100,50 @@ pub(super) async fn run(
     exit_code(result?, served)
 }
 
+/// Whether no LUN has been granted yet, so that there is nothing to flush.
+fn awaits_grant(set: &OpenSet) -> bool {
+    set.disks().iter().all(|lun| matches!(lun.status().borrow().phase, Phase::Idle | Phase::Claiming))
+}
+
+/// Provides the block devices and starts COMMAND. Returns `None` if a request to stop arrives first.
+async fn start_job(
+    arguments: &Arguments,
+    set: &OpenSet,
+    epoch: Option<u32>,
+    exports: &mut Exports,
+    signals: &mut Signals,
+) -> Result<Option<Job>, Failure> {
+    let Some(attached) = signals.unless_stopped(exports.attach(arguments)).await else { return Ok(None) };
+    attached?;
+    let named = exports.variables();
+    let mut variables: Vec<_> = named.iter().map(|(name, value)| (name.as_str(), value.clone())).collect();
+    if let Some(epoch) = epoch {
+        let key = set.first().status().borrow().key.unwrap_or_default();
+        variables.push(("LUNKEEP_EPOCH", epoch.to_string().into()));
+        variables.push(("LUNKEEP_KEY", key.to_string().into()));
+    }
+    variables.extend(arguments.status_socket.iter().map(|path| ("LUNKEEP_STATUS_SOCKET", path.into())));
+    let limits = supervision::limits(arguments, set);
+    Job::start(&arguments.command, variables, arguments.supervision.job, limits, signals).await
+}
+
 /// Waits until the previous owner's lease has ended.
-async fn ready(arguments: &Arguments, set: &ClaimSet, signals: &mut Signals) -> Result<(), Failure> {
+async fn ready(arguments: &Arguments, set: &OpenSet) -> Result<(), Failure> {
     let unconfirmed = set.disks().iter().map(|lun| Box::pin(unconfirmed(lun, arguments.patience())));
     tokio::select! {
         biased;
         ready = set.ready() => ready.map_err(|_| lost_before_start()),
         _ = select_all(unconfirmed) => Err(unconfirmed_before_start()),
-        () = signals.next() => {
-            let message = "interrupted while waiting for the previous owner's lease".into();
-            Err(Failure { exit: Exit::Conflict, message })
-        }
     }
+}
+
+/// The error for a service that has put itself in the background. Its processes are not supervised in its place,
+/// because a stray helper would then keep the LUN from the standbys after the service has died.
+fn backgrounded_error() -> Failure {
+    Failure::local(
+        "the command exited and left processes in the background, so they were stopped; under --standby, run the \
+         service in the foreground (many have an option such as --foreground or --no-daemon)",
+    )
 }
 
 /// Builds the error for a failure to park (give up) the claim, which leaves the LUN reserved for this node.
@@ -138,14 +174,25 @@ fn second_signal_error() -> Failure {
     still_reserved_error("interrupted by a second signal")
 }
 
-/// Flushes and gives up (parks) the LUNs that this node holds. First waits for any claim attempt in progress
-/// to finish.
-pub(super) async fn leave(
+/// Runs [`flush_and_park`], for at most `--patience` or until a second signal.
+async fn leave(
     arguments: &Arguments,
-    set: &ClaimSet,
+    set: &OpenSet,
     reporter: &Reporter,
     signals: &mut Signals,
 ) -> Result<(), Failure> {
+    tokio::select! {
+        left = timeout(arguments.patience(), flush_and_park(set, reporter)) => match left {
+            Ok(left) => left,
+            Err(_) => Err(still_reserved_error("the target could not be reached to park the LUN")),
+        },
+        () = signals.second() => Err(second_signal_error()),
+    }
+}
+
+/// Flushes and gives up (parks) the LUNs that this node holds. First waits for any claim attempt in progress
+/// to finish.
+pub(super) async fn flush_and_park(set: &OpenSet, reporter: &Reporter) -> Result<(), Failure> {
     let leave_one = async |lun: &Claimed| {
         let mut status = lun.status();
         let phase =
@@ -154,34 +201,23 @@ pub(super) async fn leave(
         // Flush before parking, to detect writes that were lost in a target restart.
         Some((lun.submit(Io::Flush).await, lun.park().await))
     };
-    let leaves = async {
-        let results: Vec<_> =
-            join_all(set.disks().iter().map(leave_one)).await.into_iter().flatten().collect();
-        let held_any = !results.is_empty();
-        let failure = |error: IoError| match error.cause {
-            Cause::CacheLost => lost_writes(reporter, ""),
-            _ => error.into(),
-        };
-        let left = results
-            .into_iter()
-            .try_for_each(|(flushed, parked)| flushed.map_err(failure).and(parked.map_err(Failure::from)));
-        // Check the phase again, because a lost claim may be detected only after COMMAND has exited.
-        if set.disks().iter().any(|lun| lun.status().borrow().phase == Phase::Lost) {
-            return Err(unflushed(reporter));
-        }
-        if left.is_ok() && held_any {
-            reporter.left();
-        }
-        left
+    let results: Vec<_> = join_all(set.disks().iter().map(leave_one)).await.into_iter().flatten().collect();
+    let held_any = !results.is_empty();
+    let failure = |error: IoError| match error.cause {
+        Cause::CacheLost => lost_writes(reporter, ""),
+        _ => error.into(),
     };
-    tokio::select! {
-        left = timeout(arguments.patience(), leaves) => match left {
-            Ok(left) => left?,
-            Err(_) => return Err(still_reserved_error("the target could not be reached to park the LUN")),
-        },
-        () = signals.second() => return Err(second_signal_error()),
+    let left = results
+        .into_iter()
+        .try_for_each(|(flushed, parked)| flushed.map_err(failure).and(parked.map_err(Failure::from)));
+    // Check the phase again, because a lost claim may be detected only after COMMAND has exited.
+    if set.disks().iter().any(|lun| lun.status().borrow().phase == Phase::Lost) {
+        return Err(unflushed(reporter));
     }
-    Ok(())
+    if left.is_ok() && held_any {
+        reporter.left();
+    }
+    left
 }
 
 /// Why the disk became unusable while COMMAND ran.
@@ -197,7 +233,7 @@ enum End {
 /// Watches the claim and its exports.
 struct Disks<'a> {
     arguments: &'a Arguments,
-    set: &'a ClaimSet,
+    set: &'a OpenSet,
     reporter: &'a Reporter,
     events: Vec<Receiver<Event>>,
     claiming: Option<Claiming<'a>>,
@@ -253,12 +289,19 @@ impl Disks<'_> {
         // After a keepalive timeout this node may still hold the claim, so give it up. Otherwise the LUN
         // stays reserved for this node until a standby takes it over.
         if parks && code.is_ok() {
-            drop(timeout(ENDING, self.set.park()).await);
+            signals.tidy(timeout(ENDING, self.set.park())).await;
         } else if is_lost && code.is_ok() && self.set.disks().len() > 1 {
             // COMMAND has ended, so the successor need not wait for the disks that remain.
-            self.set.give_back().await;
+            signals.tidy(self.set.give_back()).await;
         }
-        failure.map_or(code, Err)
+        if let Some(failure) = failure {
+            return Err(failure);
+        }
+        // A service manager would take 0 for a clean stop, while each standby in turn does the same.
+        if self.arguments.standby && job.has_left_processes() && code == Ok(0) {
+            return Err(backgrounded_error());
+        }
+        code
     }
 
     /// Reports the claim's events until a disk becomes unusable, and returns the reason. All disk failures

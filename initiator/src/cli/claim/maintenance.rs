@@ -4,16 +4,34 @@
 use tokio::time::timeout;
 
 use super::super::failure::Failure;
+use super::super::signals::Signals;
 use super::acquire::{acquire, unanswered};
 use super::report::Reporter;
-use super::{Arguments, ENDING};
-use crate::api::claim_set::ClaimSet;
+use super::withdrawal::withdraw;
+use super::{Arguments, ENDING, interrupted_login, log_out};
+use crate::api::open_set::OpenSet;
 use crate::block::BlockDevice as _;
 use crate::cluster::claim::{Holder, Phase};
 
-/// Releases or migrates the disk at `index`.
-pub(super) async fn run(arguments: &Arguments, index: usize, reporter: &Reporter) -> Result<(), Failure> {
-    let set = arguments.open(&arguments.disks[index..=index]).await?;
+/// Releases or migrates each disk.
+pub(super) async fn run(arguments: &Arguments, reporter: &Reporter) -> Result<(), Failure> {
+    let mut signals = Signals::listen()?;
+    for index in 0..arguments.disks.len() {
+        let reporter = reporter.about(arguments.label(index));
+        let result = maintain(arguments, index, &reporter, &mut signals).await;
+        result.map_err(|failure| reporter.label(failure))?;
+    }
+    Ok(())
+}
+
+async fn maintain(
+    arguments: &Arguments,
+    index: usize,
+    reporter: &Reporter,
+    signals: &mut Signals,
+) -> Result<(), Failure> {
+    let opened = signals.unless_stopped(arguments.open(&arguments.disks[index..=index])).await;
+    let set = opened.ok_or_else(interrupted_login)??;
     let lun = set.first();
     let task = async {
         if arguments.release {
@@ -23,18 +41,22 @@ pub(super) async fn run(arguments: &Arguments, index: usize, reporter: &Reporter
         }
     };
     let limit = arguments.patience() + std::time::Duration::from_secs(arguments.wait.unwrap_or(0).into());
-    let result = timeout(limit, task).await;
+    let Some(result) = signals.unless_stopped(timeout(limit, task)).await else {
+        let failure = withdraw(&set, reporter, signals).await;
+        log_out(&set, signals).await;
+        return Err(failure);
+    };
     let result = result.unwrap_or_else(|_| Err(unanswered("the target did not respond in time")));
     if lun.status().borrow().phase == Phase::Owned {
         // The release or migration failed after claiming the LUN. Give up the claim, so that other nodes can
         // claim the LUN.
-        drop(timeout(ENDING, lun.park()).await);
+        signals.tidy(timeout(ENDING, lun.park())).await;
     }
-    drop(timeout(ENDING, lun.close()).await);
+    log_out(&set, signals).await;
     result
 }
 
-async fn release(arguments: &Arguments, set: &ClaimSet, reporter: &Reporter) -> Result<(), Failure> {
+async fn release(arguments: &Arguments, set: &OpenSet, reporter: &Reporter) -> Result<(), Failure> {
     let lun = set.first();
     // If the reservation cannot be read, try to claim the LUN anyway. `acquire` then reports the error. With
     // --force, it instead recovers from PERSISTENT RESERVATION INFORMATION LOST.
@@ -47,7 +69,7 @@ async fn release(arguments: &Arguments, set: &ClaimSet, reporter: &Reporter) -> 
     Ok(())
 }
 
-async fn migrate(arguments: &Arguments, set: &ClaimSet, reporter: &Reporter) -> Result<(), Failure> {
+async fn migrate(arguments: &Arguments, set: &OpenSet, reporter: &Reporter) -> Result<(), Failure> {
     let lun = set.first();
     let epoch = acquire(arguments, set, reporter).await?;
     let size = lun.geometry().size;

@@ -11,6 +11,7 @@ mod report;
 pub(super) mod status;
 mod supervision;
 mod watch;
+mod withdrawal;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -23,12 +24,13 @@ pub(super) use arguments::{Arguments, CLUSTER, cluster, node};
 use super::failure::{Exit, Failure};
 use super::output;
 use super::signals::Signals;
-use crate::api::claim_set::SetError;
+use crate::api::open_set::{OpenSet, SetError};
 use crate::cluster::claim;
 use crate::cluster::claim::driver::{ClaimError, Claimed};
-use acquire::{acquire, unanswered};
+use acquire::acquire;
 use report::Reporter;
 use watch::StatusSocket;
+use withdrawal::withdraw;
 
 /// The time allowed for the logout.
 const ENDING: Duration = Duration::from_secs(5);
@@ -37,9 +39,10 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     arguments.check_disks()?;
     let reporter = Reporter::new(arguments.connection.json);
     if !arguments.serves() {
-        for index in 0..arguments.disks.len() {
-            let reporter = reporter.about(arguments.label(index));
-            run_task(arguments, index, &reporter).await.map_err(|failure| reporter.label(failure))?;
+        if arguments.status {
+            show_status(arguments, &reporter).await?;
+        } else {
+            maintenance::run(arguments, &reporter).await?;
         }
         return Ok(Exit::Success.into());
     }
@@ -49,11 +52,13 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         ));
     }
     arguments.device.iter().try_for_each(|link| device::check(link))?;
-    let mut signals = Signals::listen()?;
+    let mut signals = Signals::listen_as_supervisor()?;
     let mut status_socket = arguments.status_socket.as_deref().map(StatusSocket::bind).transpose()?;
-    let set = arguments.open(&arguments.disks).await?;
+    let opened = signals.unless_stopped(arguments.open(&arguments.disks)).await;
+    let set = opened.ok_or_else(interrupted_login)??;
     status_socket.iter_mut().try_for_each(|socket| socket.serve(&set))?;
-    let may_release = join_all(set.disks().iter().map(|lun| coordinator::may_release(arguments, lun))).await;
+    let checks = join_all(set.disks().iter().map(|lun| coordinator::may_release(arguments, lun)));
+    let may_release = signals.unless_stopped(checks).await.ok_or_else(interrupted_login)?;
     // Subscribe before the claim is granted, so that its loss cannot be missed.
     let events = set.disks().iter().map(Claimed::claim_events).collect();
     let mut claiming: guard::Claiming<'_> = Box::pin(acquire(arguments, &set, &reporter));
@@ -76,39 +81,45 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             if failure.exit == Exit::Lost {
                 // The claim attempt got no response but may still succeed. If it does, give the claim up
                 // again.
-                drop(timeout(ENDING, guard::leave(arguments, &set, &reporter, &mut signals)).await);
+                signals.tidy(timeout(ENDING, guard::flush_and_park(&set, &reporter))).await;
             }
             Err(failure)
         }
         None => {
             drop(claiming);
-            let leaving = guard::leave(arguments, &set, &reporter, &mut signals);
-            let left = timeout(ENDING, leaving).await;
-            let left =
-                left.unwrap_or_else(|_| Err(unanswered("interrupted while the target was not responding")));
-            let message = "interrupted before the LUN was claimed".into();
-            left.and(Err(Failure { exit: Exit::Conflict, message }))
+            Err(withdraw(&set, &reporter, &mut signals).await)
         }
     };
     if result.is_ok() {
         for (lun, may_release) in set.disks().iter().zip(may_release) {
-            coordinator::check(lun, may_release).await;
+            signals.tidy(coordinator::check(lun, may_release)).await;
         }
     }
-    // Log out with a timeout, because the target may be unresponsive.
-    drop(timeout(ENDING, set.close()).await);
+    log_out(&set, &mut signals).await;
     result
 }
 
-/// Runs `--status`, `--release` or `--migrate` for one disk.
-async fn run_task(arguments: &Arguments, index: usize, reporter: &Reporter) -> Result<(), Failure> {
-    if !arguments.status {
-        return maintenance::run(arguments, index, reporter).await;
+fn interrupted_login() -> Failure {
+    Failure { exit: Exit::Unreachable, message: "interrupted while waiting for the target".into() }
+}
+
+/// Logs out with a timeout, because the target may be unresponsive.
+async fn log_out(set: &OpenSet, signals: &mut Signals) {
+    signals.tidy(timeout(ENDING, set.close())).await;
+}
+
+/// Runs `--status`. It changes nothing, so signals keep their default action.
+async fn show_status(arguments: &Arguments, reporter: &Reporter) -> Result<(), Failure> {
+    for (index, disk) in arguments.disks.iter().enumerate() {
+        if let Some(name) = arguments.label(index)
+            && !arguments.connection.json
+        {
+            output::line(format_args!("disk {name}:"));
+        }
+        let shown = status::run(&disk.url, &arguments.connection).await;
+        shown.map_err(|failure| reporter.about(arguments.label(index)).label(failure))?;
     }
-    if let Some(name) = arguments.label(index).filter(|_| !arguments.connection.json) {
-        output::line(format_args!("disk {name}:"));
-    }
-    status::run(&arguments.disks[index].url, &arguments.connection).await
+    Ok(())
 }
 
 impl From<SetError> for Failure {

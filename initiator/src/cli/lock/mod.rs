@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::claim;
 use super::connection::ConnectionArguments;
 use super::failure::{Exit, Failure};
-use super::job::{Job, JobArguments, Limits, Outcome, unconfirmed};
+use super::job::{Job, JobArguments, Limits, Outcome, SUPERVISION_HELP, interrupted, unconfirmed};
 use super::output;
 use super::place::{Place, exit_code};
 use super::signals::Signals;
@@ -33,16 +33,21 @@ use crate::limits::SHARED_CLAIM_TRIES;
 use crate::nbd::{Export, Server};
 use crate::tasks;
 
-#[derive(Debug, Args)]
-#[command(after_help = "\
+const NOTES: &str = "\
 COMMAND accesses the LUN through NBD_SOCKET or NBD_URI, read-only with --shared. Initiators that do not use
-`lock` can no longer write to the LUN.
+`lock` can no longer write to the LUN.";
 
+const EXIT_CODES: &str = "\
 Exit codes:
   that of COMMAND  COMMAND exited
   10               this node was fenced or --path-timeout expired, and COMMAND was stopped
   11               the lock is held by another node; COMMAND was not run
-  others           see `lunkeep-initiator --help`")]
+  130              a signal ended the wait; COMMAND was not run
+  others           see `lunkeep-initiator --help`";
+
+#[derive(Debug, Args)]
+#[command(after_help = format!("{NOTES}\n\n{EXIT_CODES}"))]
+#[command(after_long_help = format!("{NOTES}\n\n{SUPERVISION_HELP}\n\n{EXIT_CODES}"))]
 pub(super) struct Arguments {
     /// iscsi://[user[%password]@]host[:port]/target/lun
     #[arg(value_parser = RedactingParser(url::parse))]
@@ -109,16 +114,14 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         list::run(arguments).await?;
         return Ok(Exit::Success.into());
     };
-    let mut signals = Signals::listen()?;
-    let (claimed, lock_lun, space) = tokio::select! {
-        joined = join(arguments) => joined?,
-        () = signals.next() => return Ok(interrupted()),
-    };
+    let mut signals = Signals::listen_as_supervisor()?;
+    let Some(joined) = signals.unless_stopped(join(arguments)).await else { return Ok(interrupted()) };
+    let (claimed, lock_lun, space) = joined?;
     let luns = [Some(&claimed), lock_lun.as_ref()];
     let locks = match Locks::start(space, config(arguments.holder_timeout)) {
         Ok(locks) => locks,
         Err(error) => {
-            drop(timeout(arguments.connection.limit(), leave(None, luns)).await);
+            signals.tidy(timeout(arguments.connection.limit(), leave(None, luns))).await;
             return Err(error.into());
         }
     };
@@ -133,14 +136,14 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         Ok(None) => Ok(interrupted()),
         Err(failure) => Err(failure),
     };
-    // Ignore a failure to release the lock, because other nodes break the lock when they need it.
-    drop(timeout(arguments.connection.limit(), leave(Some(&locks), luns)).await);
+    // A failure to release the lock is no error, because other nodes break the lock when they need it.
+    let leaving = timeout(arguments.connection.limit(), leave(Some(&locks), luns));
+    if signals.tidy(leaving).await.is_none() {
+        output::note(format_args!(
+            "note: the target has not answered, so other nodes may have to wait for their --holder-timeout to get {name}"
+        ));
+    }
     result
-}
-
-/// A shell's exit code for SIGINT.
-fn interrupted() -> ExitCode {
-    130.into()
 }
 
 fn second_signal_error() -> Failure {
@@ -276,15 +279,12 @@ async fn wait(
             }
         }
     };
-    tokio::select! {
-        lock = acquire => lock.map(Some),
-        () = signals.next() => Ok(None),
-    }
+    signals.unless_stopped(acquire).await.transpose()
 }
 
 /// How [`hold`] ended.
 enum Held {
-    /// The command has exited with this code.
+    /// The command has exited with this code, or a signal has kept it from starting.
     Released(ExitCode),
     /// The lock was not released, because a write may still be in flight. Other nodes must fence this node to
     /// get the lock.
@@ -313,7 +313,8 @@ async fn hold(
     let patience = Duration::from_secs(arguments.path_timeout);
     let leases = [Some(claimed), lock_lun].into_iter().flatten().map(Claimed::lease).collect();
     let limits = Limits { stall: Some(patience), leases, ..Limits::default() };
-    let mut job = Job::start(&arguments.command, variables, arguments.job, limits).await?;
+    let job = Job::start(&arguments.command, variables, arguments.job, limits, signals).await?;
+    let Some(mut job) = job else { return Ok(Held::Released(interrupted())) };
     let lost = |reason: &str| Failure {
         exit: Exit::ClaimLost,
         message: format!("{reason} while it held {name}, and the command was stopped"),

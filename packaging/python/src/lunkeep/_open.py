@@ -24,8 +24,9 @@ URL_VARIABLE = "LUNKEEP_URL_"
 _PLAIN_URL = re.compile(r"iscsi://([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?/[\w.:-]+/\d+", re.ASCII)
 _SOCKET_DIRECTORY_MAX = 70  # Bytes. The rest of `sun_path` is for this module's directory and socket.
 # This command stands in for the interpreter. A service manager sends SIGTERM to all processes at once, and without
-# it the disks would be parked, and a successor started, while the interpreter is still shutting down.
-_STAND_IN = ["/bin/sh", "-c", "trap '' TERM; read -r _; exit 0"]
+# it the disks would be parked, and a successor started, while the interpreter is still shutting down. It
+# also survives the signals that `claim` passes on.
+_STAND_IN = ["/bin/sh", "-c", "trap '' TERM HUP QUIT USR1 USR2 ALRM; read -r _; exit 0"]
 _P = TypeVar("_P", bound=Process)
 
 

@@ -55,7 +55,8 @@ def serve(
     method "spawn" of multiprocessing, it must be picklable, and the main module needs `if __name__ == "__main__":`.
     `on_status` is called in this process at each change. `options` are flags of `lunkeep-initiator claim`.
 
-    Flushes and parks the disks when `function` returns or raises, or at SIGTERM. Its exception becomes `Error`.
+    Flushes and parks the disks when `function` returns or raises, or at SIGTERM. Its exception becomes `Error`,
+    and so does returning while a process that it has started still runs.
     """
     if _is_loading:
         sys.exit('importing its module calls serve(); put that call under `if __name__ == "__main__":`')
@@ -195,3 +196,6 @@ def run(job: BinaryIO) -> None:
             _load(job, name, path)(Service())
         except NotOwnerError:
             sys.exit(1)  # The parent logs the reason.
+        return
+    # After an exit with 0, `claim` would take the function's remaining children for a service in the background.
+    sys.exit(128 + signal.SIGTERM)

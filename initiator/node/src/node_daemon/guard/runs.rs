@@ -57,6 +57,7 @@ pub(super) async fn watch(
     while let Some(line) = answers.next_line().await? {
         let answer = match serde_json::from_str(&line)? {
             Reply::Started { .. } => Answer::Began(run),
+            Reply::LeftBehind(_) => continue,
             Reply::Failed(reason) => Answer::Ended(run, Exit::NotStarted(reason)),
             Reply::Ended(Status::Code(code)) => Answer::Ended(run, Exit::Code(code)),
             Reply::Ended(Status::Signal(signal)) => Answer::Ended(run, Exit::Signal(signal)),
