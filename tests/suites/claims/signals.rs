@@ -5,7 +5,7 @@ use std::process::{ChildStdin, Command};
 use std::time::Duration;
 
 use lunkeep_tests::foreign;
-use lunkeep_tests::process::{Daemon, wait_for_end_of, wait_until};
+use lunkeep_tests::process::{Daemon, send_signal, wait_for_end_of, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::standby_rig::{PROGRAMS, Rig, exit_code, wait_for};
@@ -143,10 +143,16 @@ fn quit_key_reaches_the_command_once() {
     if !foreign::available(&["script"]) {
         return;
     }
-    check_in_parallel(["", "--foreground"], |rig, flags| {
-        let mut terminal = Terminal::open(rig, flags, "exec sh claim");
+    check_in_parallel(["--allow-overlap", "--allow-overlap --foreground"], |rig, flags| {
+        let mut terminal = Terminal::open(rig, flags, "trap : QUIT; sh claim; exit");
         pid(&terminal.script, "supervisor");
+        // Hold `claim` back, because two signals that arrive together would merge.
+        send_signal(terminal.claim.as_raw_pid().unsigned_abs(), Signal::STOP).unwrap();
         terminal.keys.write_all(b"\x1c").unwrap();
+        if flags.ends_with("--foreground") {
+            wait_until_heard(rig, "QUIT");
+        }
+        kill_process(terminal.claim, Signal::CONT).unwrap();
         wait_until_heard(rig, "QUIT");
         // A copy of SIGQUIT would be passed on before this signal.
         kill_process(terminal.claim, Signal::ALARM).unwrap();
