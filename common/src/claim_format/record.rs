@@ -1,20 +1,23 @@
-//! The claim record: one block that stores the epoch of the LUN's latest claim.
+//! The claim record: one block that stores the epoch of the LUN's latest claim, and how long its lease lasts.
 //!
 //! | Bytes | Contents (big-endian) |
 //! |---|---|
 //! | 0 to 7 | `LKCLAIM1` |
 //! | 8 to 15 | the claim's key |
 //! | 16 to 19 | its epoch |
-//! | 20 to 27 | zero |
+//! | 20 to 27 | its lease timeout in nanoseconds, or zero if the claim states none |
 //! | 28 to 31 | CRC-32C of bytes 0 to 27 |
 //! | 32 to the end | zero |
 //!
 //! An all-zero block means that no record has been written. Any other block without the magic is foreign data
 //! and is never overwritten.
 
+use std::time::Duration;
+
 use crate::scsi::persistent::Key;
 
 const MAGIC: [u8; 8] = *b"LKCLAIM1";
+const LEASE_TIMEOUT: usize = 20;
 const CHECKED: usize = 28;
 const LEN: usize = 32;
 
@@ -41,13 +44,31 @@ pub enum RecordError {
 }
 
 impl ClaimRecord {
-    /// Encodes the record, zero-padded to `block_len` bytes.
+    /// Encodes the record without a lease timeout, zero-padded to `block_len` bytes.
     #[must_use]
     pub fn encode(&self, block_len: u32) -> Vec<u8> {
-        let mut block = [&MAGIC[..], &self.key.0.to_be_bytes(), &self.epoch.to_be_bytes(), &[0; 8]].concat();
+        self.encode_with_lease(block_len, None)
+    }
+
+    /// Encodes the record, zero-padded to `block_len` bytes. A node that fences this claim waits for
+    /// `lease_timeout` before it acts as the owner.
+    #[must_use]
+    pub fn encode_with_lease(&self, block_len: u32, lease_timeout: Option<Duration>) -> Vec<u8> {
+        let nanoseconds = u64::try_from(lease_timeout.unwrap_or_default().as_nanos()).unwrap_or(u64::MAX);
+        let mut block =
+            [&MAGIC[..], &self.key.0.to_be_bytes(), &self.epoch.to_be_bytes(), &nanoseconds.to_be_bytes()]
+                .concat();
         block.extend(crc32c::crc32c(&block).to_be_bytes());
         block.resize(usize::try_from(block_len).unwrap_or(LEN).max(LEN), 0);
         block
+    }
+
+    /// The lease timeout in a block. `None` if the block holds no valid record, or one that states no timeout.
+    #[must_use]
+    pub fn lease_timeout(block: &[u8]) -> Option<Duration> {
+        Self::decode(block).ok()??;
+        let nanoseconds = u64::from_be_bytes(*block.get(LEASE_TIMEOUT..)?.first_chunk()?);
+        (nanoseconds > 0).then_some(Duration::from_nanos(nanoseconds))
     }
 
     /// Decodes a block. Returns `None` if it is all zeroes.
@@ -91,6 +112,18 @@ mod tests {
         );
         assert_eq!(ClaimRecord::decode(&block), Ok(Some(RECORD)));
         assert_eq!(ClaimRecord::decode(&[0; 512]), Ok(None));
+    }
+
+    #[test]
+    fn lease_timeout_is_stored_beside_the_epoch() {
+        let timeout = Duration::from_secs(10);
+        let mut block = RECORD.encode_with_lease(512, Some(timeout));
+        assert_eq!(block[20..28], [0, 0, 0, 2, 0x54, 0x0b, 0xe4, 0]);
+        assert_eq!(ClaimRecord::decode(&block), Ok(Some(RECORD)));
+        assert_eq!(ClaimRecord::lease_timeout(&block), Some(timeout));
+        assert_eq!(ClaimRecord::lease_timeout(&RECORD.encode(512)), None);
+        block[27] += 1;
+        assert_eq!(ClaimRecord::lease_timeout(&block), None, "the checksum is wrong");
     }
 
     #[test]

@@ -5,13 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
 use tokio::task::JoinError;
 
 use super::failure::{Exit, Failure};
 use super::output;
 use super::temporary::Folder;
-use crate::nbd::{FailedWrite, Socket};
+use crate::nbd::{FailedWrite, Socket, claimed};
 
 /// The socket's path, and any temporary directory, which is removed on drop.
 pub(super) struct Place {
@@ -44,12 +43,12 @@ impl Place {
 
     /// NBD URI (the NBD project's `doc/uri.md`).
     pub(super) fn uri(&self, export: &str) -> String {
-        format!("nbd+unix:///{}?socket={}", utf8_percent_encode(export, SEGMENT), percent_path(&self.path))
+        claimed::uri(&self.path, export)
     }
 
     /// The URI in libguestfs's own syntax.
     pub(super) fn guestfish(&self, export: &str) -> String {
-        format!("nbd:///{}?socket={}", utf8_percent_encode(export, SEGMENT), percent_path(&self.path))
+        format!("nbd://{}", claimed::path_and_query(&self.path, export))
     }
 
     /// The value of QEMU's `-drive` option.
@@ -61,14 +60,6 @@ impl Place {
             if export.is_empty() { String::new() } else { format!(",file.export={}", comma(export.into())) };
         format!("driver=raw,file.driver=nbd,file.server.type=unix,file.server.path={path},if=virtio{named}")
     }
-}
-
-/// All but the unreserved characters of RFC 3986.
-const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-const PATH: &AsciiSet = &SEGMENT.remove(b'/');
-
-fn percent_path(path: &Path) -> String {
-    percent_encode(path.as_os_str().as_encoded_bytes(), PATH).to_string()
 }
 
 /// Combines COMMAND's exit code with the result of its NBD server, which knows of failed writes that COMMAND
@@ -83,16 +74,4 @@ pub(super) fn exit_code(code: u8, served: Result<io::Result<()>, JoinError>) -> 
         output::error(error);
     }
     Ok(code.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn uri_escapes_path_and_export() {
-        let at = |path: &str| Place { path: path.into(), _folder: None };
-        assert_eq!(at("/run/my disk/nbd?.sock").uri(""), "nbd+unix:///?socket=/run/my%20disk/nbd%3F.sock");
-        assert_eq!(at("/a").uri("x/y"), "nbd+unix:///x%2Fy?socket=/a");
-    }
 }

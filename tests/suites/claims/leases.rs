@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lunkeep_initiator::cluster::claim::{Claimed, Lease, StandbyEvent};
+use lunkeep_initiator::cluster::claim::{Claimed, Event, EvictionProof, Evidence, Lease, StandbyEvent};
 use lunkeep_tests::foreign;
 use lunkeep_tests::process::{Daemon, TIMEOUT, wait_until};
 use lunkeep_tests::report::{full_only, table};
@@ -127,6 +127,52 @@ fn forced_takeover_waits_for_the_lease() {
         assert_eq!(exit_code(&mut successor), Some(0), "{successor}");
         assert_eq!(exit_code(&mut owner), Some(10), "{owner}");
         assert!(log(rig).ends_with("old\nnew\n"), "{words}: {owner}");
+    });
+}
+
+#[test]
+fn successor_with_a_shorter_timeout_waits_for_the_owners_lease() {
+    let cases =
+        ["claim --standby --standby-timeout 0.5", "claim --force --standby-timeout 0.5", "claim --force"];
+    check_in_parallel(cases, |rig, words| {
+        let (_owner, relay) = start_owner(rig, "claim --standby --standby-timeout 6");
+        relay.set(Valve::Silent);
+        let mut successor = start_successor(rig, "next", words, NEW);
+        assert_eq!(exit_code(&mut successor), Some(0), "{successor}");
+        std::thread::sleep(Duration::from_millis(300));
+        assert!(log(rig).ends_with("old\nnew\n"), "{words}: the commands overlapped");
+    });
+}
+
+#[test]
+fn long_lease_is_passed_on_only_until_it_has_ended() {
+    const LONG: Duration = Duration::from_secs(5);
+    const SHORT: Duration = Duration::from_millis(500);
+    let rig = Rig::new();
+    Runtime::new().unwrap().block_on(async {
+        let open = |node, timeout| open_at(&rig, rig.target.portal(), node, Some(timeout));
+        let fence = async |successor: &Claimed, owner: &Claimed| {
+            let key = owner.status().borrow().key.unwrap();
+            let reason = "a test".to_owned();
+            successor.take_over(EvictionProof::new(key, Evidence::Operator { reason })).await.unwrap();
+        };
+        let first = open(1, LONG).await;
+        let second = open(2, SHORT).await;
+        let third = open(3, SHORT).await;
+        first.acquire().await.unwrap();
+        let fenced = Instant::now();
+        fence(&second, &first).await;
+        fence(&third, &second).await;
+        assert!(third.predecessor_end() >= fenced + LONG, "the first node's lease is forgotten");
+
+        third.ready().await.unwrap();
+        let mut events = third.claim_events();
+        for _ in 0..2 {
+            assert_eq!(events.recv().await, Ok(Event::StillOurs));
+        }
+        let fourth = open(4, SHORT).await;
+        fence(&fourth, &third).await;
+        assert!(fourth.predecessor_end() <= Instant::now() + SHORT);
     });
 }
 

@@ -23,13 +23,14 @@ pub(crate) const PROGRAMS: Programs = programs!();
 pub(crate) const NAMES: [&str; 3] = ["a", "b", "c"];
 
 /// Short timers that still tolerate a loaded machine.
-const TIMES: &str = "heartbeat = \"100ms\"\nmisses = 10\nself_fence = \"1500ms\"\njoin_wait = \"20s\"\n";
+pub(crate) const TIMES: &str =
+    "heartbeat = \"100ms\"\nmisses = 10\nself_fence = \"1500ms\"\njoin_wait = \"20s\"\n";
 
 pub(crate) struct ThreeNodes {
     pub(crate) folder: Folder,
     /// The relay between node a and the target, with which tests cut that path.
     pub(crate) relay: CutRelay,
-    target: Target,
+    pub(crate) target: Target,
     nodes: Vec<Option<Daemon>>,
 }
 
@@ -49,26 +50,31 @@ impl ThreeNodes {
     /// Starts nodes a, b and c, and waits until the group `data` is online on a. The group prefers the nodes
     /// in that order, and `group` adds lines to its TOML table.
     pub(crate) fn start(group: &str) -> Self {
-        Self::build(PROGRAMS, group, false, 1)
+        Self::build(PROGRAMS, group, false, 1, &[])
     }
 
-    /// Like [`ThreeNodes::start`], but runs the binaries in `programs`. Nodes started later with [`ThreeNodes::boot`] run
-    /// the current build.
+    /// Like [`ThreeNodes::start`], but with two LUNs and the binaries in `programs`. Nodes started later with
+    /// [`ThreeNodes::boot`] run the current build.
     pub(crate) fn start_as(programs: Programs) -> Self {
-        Self::build(programs, "", false, 1)
+        Self::build(programs, "", false, 2, &[])
     }
 
     /// Like [`ThreeNodes::start`], but node a reaches the target through [`ThreeNodes::relay`].
     pub(crate) fn relayed(group: &str) -> Self {
-        Self::build(PROGRAMS, group, true, 1)
+        Self::build(PROGRAMS, group, true, 1, &[])
     }
 
     /// Like [`ThreeNodes::relayed`], with `luns` LUNs in the group.
     pub(crate) fn relayed_with(luns: usize, group: &str) -> Self {
-        Self::build(PROGRAMS, group, true, luns)
+        Self::build(PROGRAMS, group, true, luns, &[])
     }
 
-    fn build(programs: Programs, group: &str, relayed: bool, luns: usize) -> Self {
+    /// Like [`ThreeNodes::start`], with `luns` LUNs, and with each pair of `edits` replaced in the configuration.
+    pub(crate) fn edited(luns: usize, edits: &[(&str, &str)]) -> Self {
+        Self::build(PROGRAMS, "", false, luns, edits)
+    }
+
+    fn build(programs: Programs, group: &str, relayed: bool, luns: usize, edits: &[(&str, &str)]) -> Self {
         let folder = Folder::new();
         let disk =
             |number| ["--disk".into(), format!("{},size=64M", folder.name(&format!("disk{number}.raw")))];
@@ -81,7 +87,7 @@ impl ThreeNodes {
             format!("[[node]]\nname = \"{name}\"\naddresses = [\"{}\"]\n", socket.local_addr().unwrap())
         });
         folder.write("secret", "what the nodes of this test share");
-        let config = format!(
+        let mut config = format!(
             "cluster = \"test\"\nstate = \"state\"\nsecret_file = \"secret\"\n{TIMES}{}[[group]]\nname = \"data\"\nnodes = [\"a\", \"b\", \"c\"]\n{group}\n\
              lun = [{}]\n[[group.resource]]\nname = \"program\"\n\
              run = \"echo $LUNKEEP_NODE $LUNKEEP_EPOCH $$ $(date +%s%N) $NBD_SOCKET >> {}; test -S $NBD_SOCKET && exec sleep 1000\"\n",
@@ -89,6 +95,10 @@ impl ThreeNodes {
             luns.collect::<Vec<_>>().join(", "),
             folder.name("trace"),
         );
+        for (from, to) in edits {
+            assert!(config.contains(from), "{from}");
+            config = config.replace(from, &to.replace("FOLDER", folder.path().to_str().unwrap()));
+        }
         let portal = target.portal().to_string();
         assert!(config.contains(&portal));
         let of_a = if relayed { relay.portal().to_string() } else { portal.clone() };
@@ -155,10 +165,14 @@ impl ThreeNodes {
         self.folder.file("copied")
     }
 
+    pub(crate) fn initiator_name(&self, node: &str) -> String {
+        StateFolder::open(&self.file(node, "initiator")).unwrap().name().to_string()
+    }
+
     /// Injects `fault` into the next flush from node `name`.
     pub(crate) fn inject_flush_fault(&self, name: &str, fault: [&str; 2]) {
-        let state = StateFolder::open(&self.file(name, "initiator")).unwrap();
-        let scope = ["--operation", "flush", "--times", "1", "--initiator", state.name().as_str()];
+        let initiator = self.initiator_name(name);
+        let scope = ["--operation", "flush", "--times", "1", "--initiator", &initiator];
         PROGRAMS.ctl(&self.target, &[&["fault"], &fault[..], &scope].concat());
     }
 
@@ -203,6 +217,17 @@ impl ThreeNodes {
         command
     }
 
+    /// Advances the epoch of a stopped group's LUN, by claiming it with the command line.
+    pub(crate) fn claim_repeatedly(&self, lun: usize, times: usize) {
+        let url = self.target.url(lun);
+        let state = self.folder.name("claims");
+        for _ in 0..times {
+            PROGRAMS
+                .initiator(["claim", &url, "--cluster", "test", "--state", &state, "--", "true"])
+                .expect_success();
+        }
+    }
+
     /// Runs `lunkeep-initiator cluster` against a node.
     pub(crate) fn cluster(&self, node: &str, arguments: &[&str]) -> Outcome {
         let mut command = Command::new(PROGRAMS.initiator);
@@ -228,6 +253,18 @@ impl ThreeNodes {
             assert!(Instant::now() < end, "timed out waiting for: {what}\n{}", self.diagnostics());
             std::thread::sleep(Duration::from_millis(50));
         }
+    }
+
+    /// Waits until all nodes are members, could run the group, and agree on its owner. Returns that node.
+    #[track_caller]
+    pub(crate) fn settle(&self) -> String {
+        let mut owner = None;
+        self.wait_for("all nodes are healthy and agree on the owner", |trio| {
+            let [a, b, c] = NAMES.map(|name| trio.status(name).as_ref().and_then(owner_of_healthy_cluster));
+            owner = a.filter(|a| Some(a) == b.as_ref() && b == c);
+            owner.is_some() && owner == trio.starts().pop().map(|start| start.node)
+        });
+        owner.unwrap()
     }
 
     /// The merged event logs and output of all nodes, for failure messages.
@@ -314,6 +351,16 @@ pub(crate) fn sockets() -> (UdpSocket, TcpListener) {
 pub(crate) fn online(status: &Status) -> Option<String> {
     let group = status.group("data")?;
     group.node.clone().filter(|_| group.state == "online")
+}
+
+fn owner_of_healthy_cluster(status: &Status) -> Option<String> {
+    let are_members = status.nodes.iter().all(|node| node.state == "member" && node.same_configuration);
+    let are_able = status.group("data")?.nodes.iter().all(|node| node.fitness == "able");
+    online(status).filter(|_| are_members && are_able)
+}
+
+pub(crate) fn is_suspended(pid: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(") T "))
 }
 
 pub(crate) fn is_alive(pid: u32) -> bool {

@@ -8,7 +8,7 @@ use lunkeep_tests::process::send_signal;
 use lunkeep_tests::target::Target;
 use rustix::process::Signal;
 
-use super::fixture::{PROGRAMS, is_alive};
+use super::fixture::{PROGRAMS, is_alive, is_suspended};
 use super::site::Site;
 
 /// Three processes that record their IDs: a program, what a `start` command leaves behind, and an exempt one.
@@ -52,8 +52,6 @@ fn start(site: &mut Site, names: &[&str]) -> [u32; 3] {
 
 #[track_caller]
 fn wait_suspended(site: &Site, pids: [u32; 3], expected: [bool; 3]) {
-    let is_suspended =
-        |pid| std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(") T "));
     site.wait_for("the processes' states", |_| pids.map(is_suspended) == expected);
     assert_eq!(pids.map(is_alive), [true; 3], "{}", site.events("a"));
 }

@@ -2,6 +2,7 @@
 
 mod agents;
 mod blocks;
+mod changes;
 mod cleanup;
 mod copies;
 mod failovers;
@@ -21,6 +22,7 @@ mod restore;
 mod runaways;
 mod scale;
 mod secret;
+mod several;
 mod shapes;
 mod shared;
 mod simulation;

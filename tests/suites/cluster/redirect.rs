@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::fixture::{NAMES, ThreeNodes};
+use super::fixture::{NAMES, PROGRAMS, ThreeNodes};
 use super::unkillable::Frozen;
 
 const BLOCK: u64 = 512;
@@ -358,4 +358,22 @@ fn group_that_a_reload_has_replaced_is_redirected() {
     trio.cluster("a", &["move", "data", "a"]).expect_success();
     trio.relay.cut();
     trio.wait_for("another node relays for a", |trio| trio.group("a").through.is_some());
+}
+
+/// Node a last used the LUN while its I/O was paused. Nothing of that may outlast its claim.
+#[test]
+fn node_whose_last_claim_ended_during_a_pause_can_help() {
+    let trio = ThreeNodes::start("path_wait = \"5s\"");
+    let isolation = |verb, node| PROGRAMS.ctl(&trio.target, &["fault", verb, &trio.initiator_name(node)]);
+    isolation("isolate", "a");
+    trio.wait_for("the I/O of a is paused", |trio| trio.group("a").nodes[0].trouble.is_some());
+    trio.cluster("b", &["move", "data", "b"]).expect_success();
+    isolation("heal", "a");
+    assert_eq!(trio.settle(), "b");
+    let starts = trio.starts().len();
+    isolation("isolate", "b");
+    trio.wait_for("a helps, or the group moves", |trio| {
+        trio.group("b").through.as_deref() == Some("a") || trio.starts().len() > starts
+    });
+    assert_eq!(trio.starts().len(), starts, "{}", trio.diagnostics());
 }

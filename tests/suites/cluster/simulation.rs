@@ -1,12 +1,13 @@
 //! Randomized simulations of whole clusters, with node crashes and freezes, partitions, path loss, resource
-//! failures and operator commands.
+//! failures, operator commands and changes of the file.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use lunkeep_initiator::cluster::keys::NodeId;
 use lunkeep_initiator_node::node_daemon::policy::{DesiredState, Place};
 use lunkeep_initiator_node::node_daemon::settings::{Isolated, PathLost};
-use lunkeep_tests::report::full;
+use lunkeep_tests::report::{full, full_only};
 use lunkeep_tests::simulation::runs::{Findings, check_invariants, expect_violation};
 
 use super::world::{Without, World};
@@ -29,12 +30,20 @@ fn simulate_with(
     let mut world = World::new(seed, nodes, groups, without);
     world.run(Duration::from_secs(8));
     world.steps_per_failure = 1000;
+    world.pauses_between_luns = true;
     for _ in 0..12 {
         inject_fault(&mut world);
         let pause = world.sim.random.below(6000);
         world.run(Duration::from_millis(pause));
     }
+    settle(world)
+}
+
+/// Ends all faults, and checks that every group recovers.
+fn settle(mut world: World) -> Findings {
+    let groups = world.spec.groups.len();
     world.steps_per_failure = 0;
+    world.pauses_between_luns = false;
     world.failed_paths.clear();
     world.failing_stops.clear();
     for id in world.ids() {
@@ -74,7 +83,7 @@ fn simulate_with(
 /// Describes the problem if a group is online on the wrong number of nodes.
 fn placement_error(world: &World, group: usize) -> Option<String> {
     let online = world.online(group).len();
-    let wanted = usize::try_from(world.spec.groups[group].nodes_at_once).unwrap().min(world.ids().len());
+    let wanted = usize::try_from(world.spec.groups[group].nodes_at_once).unwrap().min(world.spec.nodes.len());
     let state = || format!("L: g{group} is on {online} nodes, and not on {wanted}\n{}", world.state(group));
     (online != wanted).then(state)
 }
@@ -160,42 +169,215 @@ fn failed_resource_stop_keeps_group_off_other_nodes() {
 
 #[test]
 fn cluster_invariants_hold_under_random_faults() {
-    let total = check_invariants("clusters", "3, 5 and 16 nodes", [13, 10_000], |seed| {
+    let total = check_invariants("clusters", "3, 5 and 16 nodes", [18, 10_000], |seed| {
         simulate(seed, Without::Nothing)
     });
     assert!(total["redirected"] > 0, "no group was redirected");
 }
 
-/// Regression seed: node 1 was isolated while node 2 had quorum, and then took over the group without waiting
-/// for node 2's watchdog.
-#[test]
-fn takeover_after_isolation_waits_for_old_owners_watchdog() {
-    assert_eq!(simulate(20_285_220, Without::Nothing).wrong, None);
+/// Runs one seed in which an operator changes the nodes, the timers and the LUNs, and restarts nodes one at a
+/// time, while the network and the paths fail.
+fn simulate_changes(seed: u64, without: Without) -> Findings {
+    let mut world = World::new(seed, 3, 1, without);
+    world.keeps_state = true;
+    world.run(Duration::from_secs(8));
+    world.pauses_between_luns = true;
+    for _ in 0..24 {
+        change_or_fail(&mut world);
+        let pause = world.sim.random.below(3000);
+        world.run(Duration::from_millis(pause));
+    }
+    for id in all_hosts() {
+        world.restart(id);
+    }
+    for id in world.ids() {
+        world.set_partition(id, 0);
+    }
+    world.failed_paths.clear();
+    world.pauses_between_luns = false;
+    // A removed node never returns, so the operator follows the advice to declare it off.
+    for _ in 0..2 {
+        world.run(Duration::from_secs(5));
+        let mut removed = world.ids();
+        removed.retain(|id| !world.spec.nodes.contains_key(id));
+        for id in removed {
+            world.update_desired(world.ids()[0], |wishes| {
+                wishes.end_claim("g0", id);
+            });
+        }
+    }
+    settle(world)
 }
 
-/// Regression seed: a resource fails at the moment when another resource that depends on it is started.
-#[test]
-fn dependency_failure_during_start_is_not_an_ordering_violation() {
-    let found = simulate_with(1_707_155_637_290_112_954, Without::Nothing, &SIZES[..1], inject_fault);
-    assert_eq!(found.wrong, None);
+/// The hosts that a file may list.
+fn all_hosts() -> Vec<NodeId> {
+    (1..=5).filter_map(NodeId::new).collect()
 }
 
-/// Regression seed: the daemon freezes with a start pending, and the watchdog kills the resource's dependency.
-#[test]
-fn watchdog_kill_cancels_pending_starts() {
-    assert_eq!(simulate(13_745_410_352_141_909_021, Without::Nothing).wrong, None);
+fn change_or_fail(world: &mut World) {
+    match world.sim.random.below(12) {
+        0 => world.edit_file(|file, _| file.nodes = if file.nodes == 3 { 5 } else { 3 }),
+        1 => world.edit_file(|file, random| file.heartbeat_millis = [120, 200, 400][random.index(3)]),
+        2 => world.edit_file(|file, random| file.choose_luns(0, random)),
+        3..=6 => {
+            for id in all_hosts() {
+                if world.sim.random.one_in(2) {
+                    world.restart(id);
+                }
+            }
+        }
+        7 => {
+            for id in world.ids() {
+                let side = world.sim.random.below(2);
+                world.set_partition(id, side);
+            }
+        }
+        8 => world.failed_paths.extend(world.online(0).into_iter().map(|owner| (owner, 0))),
+        _ => inject_fault(world),
+    }
 }
 
-/// Regression seed: a fenced owner without a path rejoins after its successor has left the view.
 #[test]
-fn fenced_owner_may_stay_paused_while_successor_is_isolated() {
-    assert_eq!(simulate(5_821_711_043_562_411_197, Without::Nothing).wrong, None);
+fn group_runs_once_while_the_file_changes() {
+    let total = check_invariants("clusters", "changes of the file", [40, 30_000], |seed| {
+        simulate_changes(seed, Without::Nothing)
+    });
+    assert!(total["two quorums"] > 0, "no run had two sides with quorum");
+    assert!(total["paused between LUNs"] > 0, "no node was paused between two LUNs");
 }
 
-/// Regression seed: a node is fenced from a shared claim while none of its resources runs.
+/// The first two controls are the rules of release 0.2.0. Random faults need up to a thousand runs to find these.
 #[test]
-fn claim_loss_is_noticed_before_resources_start() {
-    assert_eq!(simulate(15_935_647_159_090_644_894, Without::Nothing).wrong, None);
+fn negative_control_random_changes_break_clusters_without_their_safeguards() {
+    if !full_only() {
+        return;
+    }
+    let title = "clusters with changes: runs until the oracle misses a safeguard";
+    for (safeguard, violation, without) in [
+        ("the first LUN gives a right to the others", "fenced", Without::Confirmation),
+        ("every quorum renews the lease", "lease", Without::Outsiders),
+        ("no record of the last claim", "epoch", Without::LastClaim),
+    ] {
+        expect_violation(title, safeguard, violation, |seed| simulate_changes(seed, without));
+    }
+}
+
+/// Checks a scenario with all safeguards, and then expects a `violation` without one.
+fn check_scenario(title: &str, scenario: fn(u64, Without) -> Findings, without: Without, violation: &str) {
+    check_invariants(title, "all safeguards", [10, 1_000], |seed| scenario(seed, Without::Nothing));
+    expect_violation(title, &format!("without {without:?}"), violation, |seed| scenario(seed, without));
+}
+
+/// Starts a cluster whose nodes keep their state, with its only group on node 1.
+fn owned_by_first_node(seed: u64, nodes: usize, without: Without) -> World {
+    let mut world = World::new(seed, nodes, 1, without);
+    world.keeps_state = true;
+    let first = all_hosts()[0];
+    world.update_desired(first, |wishes| wishes.set_place("g0", Place::On(1), first));
+    world.run(Duration::from_secs(8));
+    world
+}
+
+/// The group moves from node to node, and nodes are often paused between two of its LUNs.
+fn move_with_pauses(seed: u64, without: Without) -> Findings {
+    let mut world = owned_by_first_node(seed, 3, without);
+    world.pauses_between_luns = true;
+    for id in world.ids().repeat(2) {
+        world.update_desired(id, |wishes| wishes.set_place("g0", Place::On(id.number()), id));
+        world.run(Duration::from_secs(8));
+    }
+    settle(world)
+}
+
+#[test]
+fn node_that_pauses_between_luns_spares_the_next_owner() {
+    check_scenario("clusters with pauses between LUNs", move_with_pauses, Without::Confirmation, "fenced");
+}
+
+/// Two nodes are added, before or after a partition that leaves the owner with the old file and a majority of it.
+/// The owner also loses its path.
+fn add_nodes_around_a_partition(seed: u64, without: Without) -> Findings {
+    let mut world = owned_by_first_node(seed, 3, without);
+    let hosts = all_hosts();
+    let (unchanged, changed) = hosts.split_at(2);
+    let is_heard_first = seed.is_multiple_of(2);
+    world.edit_file(|file, _| file.nodes = 5);
+    for &id in changed {
+        world.restart(id);
+    }
+    if is_heard_first {
+        world.run(Duration::from_secs(5));
+    }
+    for &id in unchanged {
+        world.set_partition(id, 1);
+    }
+    world.failed_paths.insert((unchanged[0], 0));
+    world.failed_paths.insert((unchanged[1], 0));
+    world.run(Duration::from_secs(15));
+    for id in hosts {
+        world.restart(id);
+    }
+    settle(world)
+}
+
+#[test]
+fn group_runs_once_while_two_configurations_have_quorum() {
+    check_scenario("clusters with two quorums", add_nodes_around_a_partition, Without::Outsiders, "lease");
+}
+
+/// The group gets other LUNs again and again, and all nodes restart each time.
+fn exchange_luns(seed: u64, without: Without) -> Findings {
+    let mut world = owned_by_first_node(seed, 3, without);
+    for _ in 0..4 {
+        world.edit_file(|file, random| file.choose_luns(0, random));
+        for id in world.ids() {
+            world.restart(id);
+        }
+        world.run(Duration::from_secs(8));
+    }
+    settle(world)
+}
+
+#[test]
+fn epoch_increases_whatever_is_done_to_the_list_of_luns() {
+    check_scenario("clusters with changing LUNs", exchange_luns, Without::LastClaim, "epoch");
+}
+
+/// The owner and one other node restart behind a partition, with fewer nodes and a longer heartbeat interval, and
+/// claim the group again. The other three know nothing of that, and take over just as the owner loses its path.
+fn replace_owner_with_longer_lease(seed: u64, without: Without) -> Findings {
+    let mut world = owned_by_first_node(seed, 5, without);
+    let hosts = all_hosts();
+    let (changed, unchanged) = hosts.split_at(2);
+    world.edit_file(|file, _| {
+        file.nodes = 3;
+        file.heartbeat_millis = 1000;
+    });
+    for &id in unchanged {
+        world.fail_daemon(id, false);
+    }
+    for &id in changed {
+        world.set_partition(id, 1);
+        world.restart(id);
+    }
+    world.run(Duration::from_secs(10));
+    for &id in unchanged {
+        world.recover_daemon(id);
+    }
+    world.run(Duration::from_millis(900));
+    world.failed_paths.extend(changed.iter().map(|&id| (id, 0)));
+    world.run(Duration::from_secs(10));
+    world.sim.found
+}
+
+#[test]
+fn successor_waits_for_the_longer_lease_of_a_node_with_other_timers() {
+    check_scenario(
+        "clusters with unequal timers",
+        replace_owner_with_longer_lease,
+        Without::RecordedLease,
+        "lease",
+    );
 }
 
 /// Freezes and isolates a node while it joins a shared claim, so that it registers after the others have

@@ -1,15 +1,14 @@
-//! A rolling upgrade from 0.1.3: old and current nodes form one cluster and take over the group from
+//! A rolling upgrade from 0.2.0: old and current nodes form one cluster and take over the group from
 //! each other.
 
 use std::process::Command;
 
-use lunkeep_initiator_node::node_daemon::status::Status;
 use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::releases;
 use lunkeep_tests::target::Programs;
 use rustix::process::Signal;
 
-use super::fixture::{NAMES, PROGRAMS, ThreeNodes, online};
+use super::fixture::{NAMES, PROGRAMS, ThreeNodes};
 use super::redirect::{Client, Tags};
 
 struct Upgrade {
@@ -24,16 +23,7 @@ impl Upgrade {
     /// Waits until all nodes agree that the group is online and that every node could run it. Then verifies
     /// the blocks written so far, writes one more, and returns the node that runs the group.
     fn settle(&mut self) -> usize {
-        let owner_for = |status: Status| {
-            let members = status.nodes.iter().all(|node| node.state == "member" && node.same_configuration);
-            let able = status.groups[0].nodes.iter().all(|node| node.fitness == "able");
-            Some((online(&status).filter(|_| members && able)?, status.groups[0].epoch?))
-        };
-        self.trio.wait_for("all nodes agree", |trio| {
-            let [a, b, c] = NAMES.map(|name| trio.status(name).and_then(owner_for));
-            let started = trio.starts().pop().map(|start| (start.node, start.epoch));
-            a.is_some() && a == b && b == c && c == started
-        });
+        self.trio.settle();
         let last_start = self.trio.starts().pop().unwrap();
         assert!(last_start.epoch >= self.epoch, "{}", self.trio.diagnostics());
         self.epoch = last_start.epoch;
@@ -43,6 +33,14 @@ impl Upgrade {
         client.write(block, block + 1000);
         self.written.insert(block, block + 1000);
         NAMES.iter().position(|name| *name == last_start.node).unwrap()
+    }
+
+    /// The released daemon takes the group's epoch from the first LUN, and must not fall back to a lower one.
+    fn raise_epoch_of_second_lun(&mut self) {
+        self.trio.cluster("a", &["stop", "data"]).expect_success();
+        self.trio.claim_repeatedly(1, 10);
+        self.trio.cluster("a", &["start", "data"]).expect_success();
+        self.settle();
     }
 
     /// Moves the group to node `to`. The command is sent by the client program of `to` to the daemon of
@@ -71,13 +69,14 @@ impl Upgrade {
 }
 
 #[test]
-fn rolling_upgrade_from_0_1_3() {
-    let Some(released) = releases::programs("0.1.3") else { return };
+fn rolling_upgrade_from_0_2_0() {
+    let Some(released) = releases::programs("0.2.0") else { return };
     // The target may be upgraded before the nodes or after them.
     for target in [released.target, PROGRAMS.target] {
         let trio = ThreeNodes::start_as(Programs { target, ..released });
         let mut upgrade = Upgrade { trio, programs: [released.initiator; 3], written: Tags::new(), epoch: 0 };
         upgrade.settle();
+        upgrade.raise_epoch_of_second_lun();
         for upgraded in 0..NAMES.len() {
             upgrade.restart(upgraded, Signal::TERM, PROGRAMS.initiator);
             for node in 0..NAMES.len() {

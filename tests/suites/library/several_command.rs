@@ -1,8 +1,11 @@
 //! `lunkeep-initiator claim URL URL`.
 
+use std::thread::sleep;
+use std::time::Duration;
+
 use lunkeep_initiator::block::{BlockDevice as _, Io};
 use lunkeep_initiator::nbd::Remote;
-use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT};
+use lunkeep_tests::process::{self, Daemon, Outcome, TIMEOUT, send_signal};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -15,7 +18,13 @@ fn run(pair: &Pair, node: u16, urls: &[String], arguments: &[&str]) -> Outcome {
 
 fn standby(pair: &Pair, node: u16, urls: &[String]) -> Daemon {
     let mut command = pair.command(PROGRAMS.initiator, node);
-    Daemon::start(command.arg("claim").args(urls).args(["--standby", "--json", "--", "sleep", "600"]))
+    Daemon::start(
+        command
+            .arg("claim")
+            .args(urls)
+            .args(["--standby", "--patience", "600", "--json"])
+            .args(["--", "sleep", "600"]),
+    )
 }
 
 fn event(daemon: &Daemon, name: &str) -> Value {
@@ -124,4 +133,64 @@ async fn standbys_with_opposite_lists_take_over_in_turn() {
     assert_eq!(b.wait(TIMEOUT).unwrap().code(), Some(10), "{b}");
     assert!(event(&b, "lost")["reason"].as_str().unwrap().starts_with("disk 0: "), "{b}");
     assert_eq!(pair.states(), ["parked"; 2]);
+}
+
+/// The owner's patience outlasts the test, so only its standby can end its claim.
+#[test]
+fn owner_that_loses_one_target_is_replaced() {
+    for disk in [0, 1] {
+        let pair = Pair::start();
+        let (relays, urls) = pair.relays();
+        let mut owner = standby(&pair, 1, &urls);
+        event(&owner, "claimed");
+        let successor = standby(&pair, 2, &pair.urls());
+        event(&successor, "waiting");
+        relays[disk].silence();
+        assert_eq!(event(&successor, "claimed")["epoch"], 2);
+        assert_eq!(owner.wait(TIMEOUT).unwrap().code(), Some(10), "{owner}");
+    }
+}
+
+/// The owner's heartbeats stop on both disks, and the standby sees that on the one whose target answers.
+#[test]
+fn target_that_hangs_for_all_nodes_is_a_pause() {
+    for disk in [0, 1] {
+        let mut pair = Pair::start();
+        let mut nodes = Vec::new();
+        for (node, first_event) in [(1, "claimed"), (2, "waiting")] {
+            let mut command = pair.command(PROGRAMS.initiator, node);
+            command.arg("claim").args(pair.urls()).args([
+                "--standby",
+                "--standby-timeout",
+                "1",
+                "--patience",
+                "600",
+            ]);
+            nodes.push(Daemon::start(command.args(["--json", "--", "sleep", "600"])));
+            event(nodes.last().unwrap(), first_event);
+        }
+        sleep(Duration::from_secs(1));
+        let target = pair.targets[disk].target.daemon().id();
+        send_signal(target, Signal::STOP).unwrap();
+        sleep(Duration::from_secs(5));
+        send_signal(target, Signal::CONT).unwrap();
+        sleep(Duration::from_secs(4));
+        for disk in [0, 1] {
+            let holder = pair.probe(disk).holder().unwrap();
+            assert_eq!((holder.node.number(), holder.epoch), (1, 1), "{}\n{}", nodes[0], nodes[1]);
+        }
+    }
+}
+
+#[test]
+fn epoch_keeps_increasing_when_a_disk_leaves_the_list() {
+    let pair = Pair::start();
+    let epoch =
+        |urls: &[String]| run(&pair, 1, urls, &["--", "sh", "-c", "echo $LUNKEEP_EPOCH"]).expect_success();
+    let urls = pair.urls();
+    for _ in 0..3 {
+        epoch(&urls[1..]);
+    }
+    assert_eq!(epoch(&urls), "4\n");
+    assert_eq!(epoch(&urls[..1]), "5\n");
 }

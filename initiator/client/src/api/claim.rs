@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::claim_set::{ClaimSet, phase};
 use super::disk::Backend;
+use super::open_set::OpenSet;
 use super::{Disk, Error, ErrorKind, Options, Owner, Status};
 use crate::block::{Answer, BlockDevice as _, Cause, Io, IoError, Outcome};
 use crate::cluster::claim::driver::{ClaimError, Claimed};
@@ -36,7 +36,7 @@ pub struct Claim {
 /// State shared by all clones of a `Claim` and of its disks.
 #[derive(Debug)]
 pub(super) struct Held {
-    pub(super) set: ClaimSet,
+    pub(super) set: OpenSet,
     /// Why the claim ended. Set once.
     end: watch::Sender<Option<Cause>>,
     /// The `monitor` task. Dropping this field aborts the task, so that the session can close.
@@ -52,7 +52,7 @@ impl Claim {
     /// Awaits `attempt`, a future that claims the LUNs and returns the epoch, and builds the `Claim`. Closes
     /// `set` if the attempt fails.
     pub(super) async fn establish(
-        set: &ClaimSet,
+        set: &OpenSet,
         path_timeout: Duration,
         attempt: impl Future<Output = Result<u32, Error>>,
     ) -> Result<Self, Error> {
@@ -169,7 +169,7 @@ impl Claim {
         join_all(self.disks.iter().map(Disk::flush)).await.into_iter().collect::<Result<(), _>>()?;
         let left = self.unless_lost(leave).await;
         // A claim that has given up only some of its disks cannot go on either.
-        if left.is_ok() || self.held.set.disks().iter().any(|disk| phase(disk) == Phase::Idle) {
+        if left.is_ok() || self.held.set.disks().iter().any(|disk| disk.phase() == Phase::Idle) {
             self.close().await;
         }
         left
@@ -227,7 +227,7 @@ fn set_once(end: &watch::Sender<Option<Cause>>, cause: Cause) {
 /// the sessions, so that heartbeats cannot resume once the application has stopped its service. The other
 /// LUNs are not parked, because a successor would then not wait for the lease.
 async fn monitor(
-    set: ClaimSet,
+    set: OpenSet,
     events: Vec<broadcast::Receiver<Event>>,
     path_timeout: Duration,
     end: watch::Sender<Option<Cause>>,

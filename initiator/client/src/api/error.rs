@@ -6,8 +6,8 @@ use std::{fmt, io};
 use lunkeep_common::scsi::Asc;
 
 use super::Owner;
-use super::claim_set::SetError;
 use super::login::LoginError;
+use super::open_set::SetError;
 use super::plain::PlainError;
 use crate::block::multipath::MultipathError;
 use crate::block::{Cause, IoError, OpenError, Outcome};

@@ -1,12 +1,12 @@
 //! The types at the crate root, which open a URL as a disk, a claim or a standby.
 
 mod claim;
-#[doc(hidden)]
-pub mod claim_set;
 mod disk;
 mod error;
 #[doc(hidden)]
 pub mod login;
+#[doc(hidden)]
+pub mod open_set;
 mod options;
 mod owner;
 #[doc(hidden)]

@@ -10,14 +10,15 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::TargetAddress;
 use lunkeep_common::text::url::{self, Url};
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 
-use super::claim_set::{ClaimSet, Turn};
 use super::disk::Backend;
 use super::login::{self, Claimant, Login, Secret};
+use super::open_set::OpenSet;
 use super::{Claim, Disk, Error, ErrorKind, Owner, Standby, Status};
 use crate::block::multipath::MultipathSettings;
 use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, DiskLayout};
-use crate::cluster::claim::{self, Failure, NodeId};
+use crate::cluster::claim::{self, NodeId};
 use crate::limits::LUNS_OF_GROUP_MAX;
 
 /// The maximum value of a timeout option. The command line has the same limit.
@@ -269,9 +270,9 @@ impl Options {
         self
     }
 
-    /// How long a [`Standby`] waits for the owner's next heartbeat. It also sets the length of the
-    /// [lease](Claim::lease), so all nodes must use the same value. The default is 2 seconds, and the minimum
-    /// 250 ms.
+    /// How long a [`Standby`] waits for the owner's next heartbeat. It also sets the length of this node's
+    /// [lease](Claim::lease), which a successor waits for even if its own timeout is shorter. The default is
+    /// 2 seconds, and the minimum 250 ms.
     pub fn standby_timeout(self, timeout: Duration) -> Self {
         let min = Claimed::STANDBY_TIMEOUT_MIN;
         let timeout = match bounded("standby_timeout", timeout) {
@@ -348,25 +349,21 @@ impl Options {
     async fn claim_from(&self, owner: Option<Owner>) -> Result<Claim, Error> {
         let set = self.open_set(self.claim.heartbeat, watch::Sender::default()).await?;
         let path_timeout = self.claim_path_timeout(self.claim.heartbeat);
+        let limit = self.login.limits(path_timeout).request;
         let attempt = async {
-            let epoch = set.take(|turn| claim_in_turn(turn, owner)).await?;
-            set.ready().await.map(|()| epoch)
+            let taking =
+                set.take_from(owner.map(Owner::departure), |holder| owner?.departure_on_other_disk(holder));
+            let epochs = within(limit, async { taking.await.map_err(|refused| refused.error) }).await?;
+            let predecessors_end = set.disks().iter().map(Claimed::predecessor_end).max();
+            let wait = predecessors_end.map_or(Duration::ZERO, |end| end.duration_since(Instant::now()));
+            within(wait + limit, set.ready()).await?;
+            Ok(epochs.highest())
         };
-        let limit = self.login.limits(path_timeout).request + self.standby_timeout;
-        let limited = async {
-            let Ok(result) = tokio::time::timeout(limit, attempt).await else {
-                let message = format!(
-                    "the claim did not complete within {limit:?}; the LUN may be reserved for this node"
-                );
-                return Err(Error::new(ErrorKind::Unreachable, message));
-            };
-            Ok(result?)
-        };
-        Claim::establish(&set, path_timeout, limited).await
+        Claim::establish(&set, path_timeout, attempt).await
     }
 
     /// Logs in to the LUNs without claiming them.
-    async fn open_set(&self, heartbeat: bool, status: watch::Sender<Status>) -> Result<ClaimSet, Error> {
+    async fn open_set(&self, heartbeat: bool, status: watch::Sender<Status>) -> Result<OpenSet, Error> {
         let disks = self.disks()?;
         let mode = match self.mode {
             Mode::Exclusive => claim::Mode::Exclusive { fence_reads: true },
@@ -396,7 +393,7 @@ impl Options {
             configs.push(config);
         }
         let lease_timeout = (!self.allow_overlap).then_some(self.standby_timeout);
-        Ok(ClaimSet::open(configs, &ClaimOptions { heartbeat, lease_timeout, ..self.claim }, status).await?)
+        Ok(OpenSet::open(configs, &ClaimOptions { heartbeat, lease_timeout, ..self.claim }, status).await?)
     }
 
     /// Returns the disks, of which there is at least one, or an error if any setting was invalid.
@@ -421,19 +418,14 @@ impl Options {
     }
 }
 
-/// Claims one disk of a set, fencing `owner` if given.
-async fn claim_in_turn(turn: Turn<'_>, owner: Option<Owner>) -> Result<u32, ClaimError> {
-    let Some(owner) = owner else { return turn.disk().acquire().await };
-    if turn.is_first() {
-        return turn.take_over(owner.departure()).await;
-    }
-    // Each disk counts its own epochs, so the owner has another key here.
-    let result = turn.disk().acquire().await;
-    let Err(ClaimError::Failed(Failure::Busy { holder })) = result else { return result };
-    let holder = holder.map_or(Owner::ALL, Owner);
-    let same_node =
-        owner.node().is_some() && (holder.cluster(), holder.node()) == (owner.cluster(), owner.node());
-    if holder == owner || same_node { turn.take_over(holder.departure()).await } else { result }
+/// Runs a step of a claim attempt for at most `limit`.
+async fn within<T>(limit: Duration, step: impl Future<Output = Result<T, ClaimError>>) -> Result<T, Error> {
+    let Ok(result) = timeout(limit, step).await else {
+        let message =
+            format!("the claim did not complete within {limit:?}; the LUN may be reserved for this node");
+        return Err(Error::new(ErrorKind::Unreachable, message));
+    };
+    Ok(result?)
 }
 
 fn parse(url: &str) -> Result<Url, Error> {

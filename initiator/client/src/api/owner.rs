@@ -43,6 +43,15 @@ impl Owner {
     pub(super) fn departure(self) -> EvictionProof {
         EvictionProof::new(self.0, Evidence::Operator { reason: "requested by the application".into() })
     }
+
+    /// Permits fencing `holder` on another disk of the same set, if that is this owner too. It may have another
+    /// epoch there.
+    pub(super) fn departure_on_other_disk(self, holder: Option<Key>) -> Option<EvictionProof> {
+        let holder = holder.map_or(Self::ALL, Self);
+        let same_node =
+            self.node().is_some() && holder.node() == self.node() && holder.cluster() == self.cluster();
+        (holder == self || same_node).then(|| holder.departure())
+    }
 }
 
 impl fmt::Display for Owner {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::claim_set::ClaimSet;
+use super::open_set::OpenSet;
 use super::{Claim, Error, ErrorKind, Options, Status};
 
 /// A node that is logged in to one or more LUNs and ready to take them over.
@@ -18,7 +18,7 @@ use super::{Claim, Error, ErrorKind, Options, Status};
 /// the old owner is fenced before the new one starts.
 #[derive(Debug)]
 pub struct Standby {
-    pub(super) set: ClaimSet,
+    pub(super) set: OpenSet,
     pub(super) options: Options,
     pub(super) status: watch::Sender<Status>,
 }

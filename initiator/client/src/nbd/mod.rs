@@ -8,6 +8,7 @@
 //! job            checks and executes a request
 //! fail_stop      fails all requests once the device has lost writes
 //! failed_writes  the writes that failed and were not repeated
+//! claimed        the exports of claimed disks, and the variables that name them
 //! client         NBD client, for a device that another node serves
 //! local          an export as a block device of this machine
 //! negotiation    option handling (no I/O)
@@ -32,6 +33,9 @@
 //! Not implemented or advertised: TLS (the socket is local and belongs to one user), extended headers,
 //! NBD_CMD_CACHE, and fast zeroing, which a LUN cannot guarantee.
 
+#[cfg(feature = "node")]
+#[doc(hidden)]
+pub mod claimed;
 mod client;
 mod connection;
 mod errno;

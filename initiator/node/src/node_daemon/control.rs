@@ -86,7 +86,8 @@ pub enum AdminCommand {
     Undrain {
         node: String,
     },
-    /// Declare that no resource of the group is active on the node, although a stop has failed there.
+    /// Declare that no resource of the group is active on the node, although a stop has failed there or the node
+    /// cannot be asked.
     Unblock {
         group: String,
         node: String,

@@ -31,14 +31,16 @@ use super::control::PendingCommand;
 use super::desired_state::Keeper;
 pub use super::error::EndError;
 use super::journal::Journal;
-use super::policy::{Absent, Action, Block, DesiredState, EventKind, Moment, Place, Report, Standing};
+use super::policy::{
+    Absent, Action, Block, DesiredState, EventKind, Moment, Place, Report, Standing, note_configurations,
+};
 use super::readiness::Announcer;
 use super::runner::ResourceEvent;
 use super::settings::ClusterSettings;
 use super::status::Status;
 use super::storage::{Command, StorageEvent};
 use super::watchdog::Watchdog;
-use crate::cluster::keys::{EvictionProof, Evidence, NodeId, Origin};
+use crate::cluster::keys::{Evidence, NodeId, Origin};
 use crate::cluster::membership::driver::{Member, Snapshot, now};
 use crate::cluster::membership::{Event, PeerState, View};
 use crate::limits::{LEAVE_WAIT, REPORT_WAIT, TICK};
@@ -67,6 +69,8 @@ struct Daemon {
     standing: Standing,
     /// See [`Report::config`].
     checksum: u32,
+    /// See [`ClusterSettings::quorum_checksum`]. No reload changes it.
+    quorum_checksum: u32,
     /// The report that was last published.
     report: Report,
     /// The fingerprint of this node's initiator ports; see [`DesiredState::origins`].
@@ -221,18 +225,19 @@ impl Daemon {
         // processes kill the groups, and heartbeats must stop too so that other nodes take over.
         self.member.vouch(now + self.cluster.self_fence);
         let situation = self.situation(now);
+        let mut must_store = note_configurations(&mut self.wishes, &situation, self.me, self.quorum_checksum);
         let mut overtaken = Vec::new();
         for slot in &mut self.slots {
             let Slot { group, runner, storage, .. } = slot;
             let Some(storage) = storage else {
                 group.answer(&situation);
+                must_store |= group.publish_claim(&mut self.wishes);
                 continue;
             };
             group.plan(now, &situation);
             runner.follow(group.spec());
-            if group.publish_block(&mut self.wishes) {
-                self.keeper.keep(&self.wishes, None);
-            }
+            must_store |= group.publish_block(&mut self.wishes);
+            must_store |= group.publish_claim(&mut self.wishes);
             if let Some(request) = group.poll_cleanup() {
                 runner.clean(&names(&self.cluster, self.me, &group.spec().name), request);
             }
@@ -257,13 +262,7 @@ impl Daemon {
             while let Some(action) = group.poll_action() {
                 match action {
                     Action::Claim { over } => {
-                        let proof = over.map(|key| {
-                            let proof =
-                                self.view.as_ref().and_then(|view| view.departure(self.cluster.tag, key));
-                            let reason = "its node no longer uses it".to_owned();
-                            proof.unwrap_or_else(|| EvictionProof::new(key, Evidence::Cluster { reason }))
-                        });
-                        storage.send(Command::Claim(proof));
+                        storage.send(Command::Claim(group.claim_request(over, &situation)));
                         runner.prepare();
                     }
                     Action::Start { resource } => runner.start(resource),
@@ -292,7 +291,7 @@ impl Daemon {
         for group in &overtaken {
             self.wishes.amend_place(group, Place::Anywhere, false);
         }
-        if !overtaken.is_empty() {
+        if must_store || !overtaken.is_empty() {
             self.keeper.keep(&self.wishes, None);
         }
         self.leave_farewells(now);

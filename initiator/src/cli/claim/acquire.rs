@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::super::failure::{Exit, Failure};
 use super::Arguments;
 use super::report::Reporter;
-use crate::api::claim_set::{ClaimSet, Turn};
-use crate::cluster::claim::driver::{ClaimError, Claimed};
+use crate::api::open_set::OpenSet;
+use crate::cluster::claim::driver::{ClaimError, Claimed, Turn};
 use crate::cluster::claim::{self, ClaimKey, EvictionProof, Evidence, Holder, KeyKind, View, named};
 
 /// The pause between attempts to claim a LUN that is in use.
@@ -30,7 +30,7 @@ const NAMED_MAX: usize = 8;
 /// Claims the LUNs, honouring `--standby`, `--wait`, `--force` and `--migrate`. Returns the claim's epoch.
 pub(super) async fn acquire(
     arguments: &Arguments,
-    set: &ClaimSet,
+    set: &OpenSet,
     reporter: &Reporter,
 ) -> Result<u32, Failure> {
     let about = |index| match set.disks() {
@@ -43,13 +43,17 @@ pub(super) async fn acquire(
             .await?);
     }
     let until = arguments.wait.map(|seconds| Instant::now() + Duration::from_secs(seconds.into()));
-    set.take(|turn| {
-        let reporter = about(turn.index());
-        async move {
-            acquire_one(arguments, &turn, until, &reporter).await.map_err(|failure| reporter.label(failure))
-        }
-    })
-    .await
+    let epochs = set
+        .take(|turn| {
+            let reporter = about(turn.index());
+            async move {
+                acquire_one(arguments, &turn, until, &reporter)
+                    .await
+                    .map_err(|failure| reporter.label(failure))
+            }
+        })
+        .await?;
+    Ok(epochs.highest())
 }
 
 async fn acquire_one(
@@ -68,7 +72,7 @@ async fn acquire_one(
                     turn.take_over(EvictionProof::new(key, evidence)).await
                 }
                 None if arguments.migrate => lun.migrate().await,
-                None => lun.acquire().await,
+                None => turn.acquire().await,
             }
         };
         let result = match until {

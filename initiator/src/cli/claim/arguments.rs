@@ -12,10 +12,10 @@ use tokio::sync::watch;
 use super::super::argument::{self, RedactingParser, seconds};
 use super::super::connection::ConnectionArguments;
 use super::super::failure::{Exit, Failure};
-use super::super::signals::Signals;
+use super::super::job::SUPERVISION_HELP;
 use super::super::{size, url};
-use crate::api::claim_set::ClaimSet;
 use crate::api::login::{self, Claimant, Login};
+use crate::api::open_set::OpenSet;
 use crate::block::BlockDevice as _;
 use crate::cluster::claim::driver::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{Mode, NodeId};
@@ -41,6 +41,7 @@ With several LUNs, these describe the first. Each LUN has NBD_SOCKET_NAME, NBD_U
 
 Exit codes:
   COMMAND's  COMMAND exited, and the LUN was flushed and parked
+   1         with --standby: COMMAND exited with 0, but left processes in the background
    5, 6      COMMAND exited with 0, but one of its writes failed and was not repeated
    7         the LUN is in use; COMMAND was not run
   10         the claim or its unflushed writes were lost, and COMMAND was stopped
@@ -48,7 +49,7 @@ Exit codes:
 If COMMAND uses the same codes, the events of --json tell them apart.";
 
 #[derive(Debug, Args)]
-#[command(help_template = TEMPLATE, after_help = EXAMPLES, after_long_help = format!("{EXAMPLES}\n\n{NOTES}"))]
+#[command(help_template = TEMPLATE, after_help = EXAMPLES, after_long_help = format!("{EXAMPLES}\n\n{SUPERVISION_HELP}\n\n{NOTES}"))]
 #[command(group = ArgGroup::new("waiting").args(["wait", "standby"]))]
 #[command(group = ArgGroup::new("takeover").args(["standby", "force"]))]
 #[command(group = ArgGroup::new("task").args(["status", "release", "migrate"]).conflicts_with_all(["command", "socket", "device", "standby", "early", "layout"]))]
@@ -227,15 +228,6 @@ pub(super) fn standby_timeout(text: &str) -> Result<Duration, &'static str> {
     timeout.ok_or("not a number of seconds of at least 0.25")
 }
 
-/// Completes on SIGINT or SIGTERM.
-async fn interruption() -> Failure {
-    match Signals::listen() {
-        Ok(mut signals) => signals.next().await,
-        Err(failure) => return failure,
-    }
-    Failure { exit: Exit::Unreachable, message: "interrupted while waiting for the target".into() }
-}
-
 impl Arguments {
     /// Whether this invocation exports the LUN over NBD, rather than doing one task and exiting.
     pub(in super::super) const fn serves(&self) -> bool {
@@ -287,7 +279,7 @@ impl Arguments {
     }
 
     /// Logs in to `disks` without claiming anything.
-    pub(super) async fn open(&self, disks: &[DiskArgument]) -> Result<ClaimSet, Failure> {
+    pub(super) async fn open(&self, disks: &[DiskArgument]) -> Result<OpenSet, Failure> {
         if self.standby && self.mode == ModeArgument::Shared {
             return Err(Failure::usage(
                 "--standby needs a single owner; it cannot be used with --mode shared",
@@ -309,10 +301,7 @@ impl Arguments {
         options.replay_buffer = self.replay_buffer;
         options.lease_timeout = super::supervision::lease_timeout(self);
         let configs = self.configs(disks).await?;
-        let set = tokio::select! {
-            set = ClaimSet::open(configs, &options, watch::Sender::default()) => set?,
-            failure = interruption(), if self.wait_for_target.is_some() => return Err(failure),
-        };
+        let set = OpenSet::open(configs, &options, watch::Sender::default()).await?;
         if self.early && set.disks().iter().any(|lun| lun.geometry().size == 0) {
             set.close().await;
             let message = "--early needs the LUN's size, which this target tells only the owner of an exclusive claim; use --mode open-reads on all nodes";

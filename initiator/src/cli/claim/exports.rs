@@ -5,30 +5,26 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::future::{join_all, select_all};
-use tokio::task::{JoinError, JoinHandle};
-use tokio_util::sync::CancellationToken;
+use tokio::task::JoinError;
 
 use super::super::failure::Failure;
 use super::super::place::Place;
 use super::Arguments;
 use super::device::Device;
 use super::report::Access;
-use crate::api::claim_set::ClaimSet;
+use crate::api::open_set::OpenSet;
 use crate::block::BlockDevice as _;
 use crate::cluster::claim::driver::Claimed;
-use crate::nbd::{Export, Server};
-use crate::tasks;
+use crate::nbd::claimed::{self, ExportedDisk};
 
 /// One export for each disk, in the order of the URLs.
 pub(super) struct Exports(Vec<Exported>);
 
 struct Exported {
-    name: String,
     lun: Claimed,
-    place: Place,
-    end: CancellationToken,
-    writes_lost: CancellationToken,
-    serving: JoinHandle<io::Result<()>>,
+    export: ExportedDisk,
+    /// Keeps the socket's temporary directory.
+    _place: Place,
     device: Option<Device>,
 }
 
@@ -40,27 +36,14 @@ pub(super) enum Fault {
 }
 
 impl Exports {
-    pub(super) fn start(arguments: &Arguments, set: &ClaimSet) -> Result<Self, Failure> {
+    pub(super) fn start(arguments: &Arguments, set: &OpenSet) -> Result<Self, Failure> {
         let mut exports = Self(Vec::new());
         for (index, (disk, lun)) in arguments.disks.iter().zip(set.disks()).enumerate() {
             let (place, socket) = Place::bind(arguments.socket.get(index).map(AsRef::as_ref))?;
-            let geometry = lun.geometry();
-            let export = Export {
-                name: String::new(),
-                description: format!("{} at {}", geometry.identity, disk.url.portal),
-                read_only: geometry.read_only,
-                device: Arc::new(lun.clone()),
-            };
-            let server = Server::new(socket, export)?;
-            exports.0.push(Exported {
-                name: arguments.name(index),
-                lun: lun.clone(),
-                place,
-                end: server.end(),
-                writes_lost: server.writes_lost(),
-                serving: tasks::spawn(server.run()),
-                device: None,
-            });
+            let description = format!("{} at {}", lun.geometry().identity, disk.url.portal);
+            let export =
+                ExportedDisk::start(arguments.name(index), socket, description, Arc::new(lun.clone()))?;
+            exports.0.push(Exported { lun: lun.clone(), export, _place: place, device: None });
         }
         Ok(exports)
     }
@@ -68,22 +51,20 @@ impl Exports {
     /// Provides the block devices of `--device`. After a failure, those that exist must still be detached.
     pub(super) async fn attach(&mut self, arguments: &Arguments) -> Result<(), Failure> {
         for (disk, link) in self.0.iter_mut().zip(&arguments.device) {
-            disk.device = Some(Device::attach(link, &disk.place.path, arguments.patience().as_secs()).await?);
+            let device = Device::start(link, disk.export.socket(), arguments.patience().as_secs())?;
+            disk.device.insert(device).ready().await?;
         }
         Ok(())
     }
 
-    /// The variables of each disk, named as the node daemon names them, and the first disk's without a suffix.
+    /// The environment variables that lead COMMAND to the disks.
     pub(super) fn variables(&self) -> Vec<(String, OsString)> {
-        let names: Vec<_> = self.0.iter().map(|disk| disk.name.as_str()).collect();
-        let mut variables = vec![("LUNKEEP_LUNS".to_owned(), names.join(" ").into())];
+        let exports: Vec<_> = self.0.iter().map(|disk| &disk.export).collect();
+        let mut variables = claimed::variables(&exports);
         for (index, disk) in self.0.iter().enumerate() {
-            let device = disk.device.as_ref().map(|device| ("LUNKEEP_DEVICE", device.link().into()));
-            for (variable, value) in disk.place.variables("").into_iter().chain(device) {
-                if index == 0 {
-                    variables.push((variable.to_owned(), value.clone()));
-                }
-                variables.push((format!("{variable}_{}", disk.name), value));
+            if let Some(device) = &disk.device {
+                let name = disk.export.name();
+                variables.extend(claimed::disk_variable("LUNKEEP_DEVICE", index, name, device.link().into()));
             }
         }
         variables
@@ -91,10 +72,10 @@ impl Exports {
 
     pub(super) fn access(&self) -> Vec<Access> {
         let access = |disk: &Exported| Access {
-            name: disk.name.clone(),
+            name: disk.export.name().to_owned(),
             status: disk.lun.status(),
-            socket: disk.place.path.display().to_string(),
-            uri: disk.place.uri(""),
+            socket: disk.export.socket().display().to_string(),
+            uri: disk.export.uri(),
             device: disk.device.as_ref().map(|device| device.link().display().to_string()),
         };
         self.0.iter().map(access).collect()
@@ -106,7 +87,7 @@ impl Exports {
     }
 
     pub(super) fn has_lost_writes(&self) -> bool {
-        self.0.iter().any(|disk| disk.writes_lost.is_cancelled())
+        self.0.iter().any(|disk| disk.export.has_lost_writes())
     }
 
     /// Fails all pending and later I/O of the block devices.
@@ -121,8 +102,7 @@ impl Exports {
 
     /// Ends the NBD servers, and returns the first failure.
     pub(super) async fn stop(&mut self) -> Result<io::Result<()>, JoinError> {
-        self.0.iter().for_each(|disk| disk.end.cancel());
-        join_all(self.0.iter_mut().map(|disk| &mut disk.serving)).await.into_iter().collect()
+        join_all(self.0.iter_mut().map(|disk| disk.export.stop())).await.into_iter().collect()
     }
 
     fn devices(&mut self) -> impl Iterator<Item = &mut Device> {
@@ -140,7 +120,7 @@ impl Exported {
         };
         tokio::select! {
             biased;
-            () = self.writes_lost.cancelled() => Fault::WritesLost,
+            true = self.export.loses_writes() => Fault::WritesLost,
             failure = failed => Fault::Device(failure),
         }
     }

@@ -6,7 +6,7 @@ use clap::Args;
 
 use super::super::job::{JobArguments, Limits};
 use super::arguments::{Arguments, standby_timeout};
-use crate::api::claim_set::ClaimSet;
+use crate::api::open_set::OpenSet;
 use crate::cluster::claim::driver::Claimed;
 
 #[derive(Debug, Args)]
@@ -26,7 +26,7 @@ pub(super) fn lease_timeout(arguments: &Arguments) -> Option<Duration> {
     job.lease_timeout(self_fence.flatten().unwrap_or_else(|| arguments.standby_timeout()))
 }
 
-pub(super) fn limits(arguments: &Arguments, set: &ClaimSet) -> Limits {
+pub(super) fn limits(arguments: &Arguments, set: &OpenSet) -> Limits {
     Limits {
         stall: Some(arguments.patience()),
         leases: set.disks().iter().map(Claimed::lease).collect(),

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::super::failure::Failure;
 use crate::api::Status;
-use crate::api::claim_set::ClaimSet;
+use crate::api::open_set::OpenSet;
 use crate::cluster::claim::Lease;
 use crate::limits::NBD_CLIENTS_MAX;
 use crate::nbd::Socket;
@@ -35,7 +35,7 @@ impl StatusSocket {
         Ok(Self { socket, server: JoinSet::new() })
     }
 
-    pub(super) fn serve(&mut self, set: &ClaimSet) -> Result<(), Failure> {
+    pub(super) fn serve(&mut self, set: &OpenSet) -> Result<(), Failure> {
         let listener = self.socket.take_listener().map_err(|error| Failure::at(self.socket.path(), error))?;
         self.server.spawn(tasks::boxed(accept(listener, set.status(), set.lease())));
         Ok(())

@@ -3,6 +3,7 @@
 use lunkeep_common::config::nearest;
 
 use super::Daemon;
+use crate::cluster::keys::NodeId;
 use crate::node_daemon::control::{AdminCommand, PendingCommand, Rejection};
 use crate::node_daemon::policy::{Block, DesiredState, EventKind, Place, UpdateOrigin};
 use crate::node_daemon::settings::GroupSettings;
@@ -85,11 +86,17 @@ impl Daemon {
             AdminCommand::Undrain { node: name } => wishes.set_drained(node(name)?, false, voice),
             AdminCommand::Unblock { group: name, node: on } => {
                 group(name)?;
-                let id = node(on)?;
-                if wishes.block(name, id) != Block::Active {
+                // A node that was removed from the file has only its number left.
+                let removed =
+                    on.parse().ok().and_then(NodeId::new).filter(|id| !cluster.nodes.contains_key(id));
+                let id = node(on).or_else(|unknown| removed.ok_or(unknown))?;
+                let is_member = self.view.as_ref().is_some_and(|view| view.members.contains_key(&id));
+                let has_ended_claim = !is_member && wishes.end_claim(name, id);
+                if wishes.block(name, id) == Block::Active {
+                    wishes.set_block(name, id, Block::Waived, self.me);
+                } else if !has_ended_claim {
                     return Err(Rejection::NotBlocked { group: name.clone(), node: on.clone() });
                 }
-                wishes.set_block(name, id, Block::Waived, self.me);
             }
         }
         Ok(wishes)

@@ -131,7 +131,9 @@ impl Daemon {
         }
         for mut slot in self.slots.extract_if(.., |slot| slot.group.is_retired()) {
             // The block of a stop that has succeeded on a retry must not outlive the group.
-            if slot.storage.is_some() && slot.group.publish_block(&mut self.wishes) {
+            let block_has_changed = slot.storage.is_some() && slot.group.publish_block(&mut self.wishes);
+            let claim_has_changed = slot.group.publish_claim(&mut self.wishes);
+            if block_has_changed || claim_has_changed {
                 self.keeper.keep(&self.wishes, None);
             }
             // Ends the idle guard process.

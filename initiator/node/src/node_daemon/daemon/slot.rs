@@ -110,11 +110,12 @@ impl Daemon {
             StorageEvent::Path(path) => group.path(path),
             StorageEvent::Disk(disk) => drop(disks.insert(disk)),
             StorageEvent::Obstacle(found) => *obstacle = found,
-            StorageEvent::Claimed { epoch, mut environment, took } => {
+            StorageEvent::Claimed { epoch, fenced_lease, mut environment, took } => {
                 self.journal.record(EventKind::ClaimTook, Some(&group.spec().name), None, took);
                 environment.extend(names(&self.cluster, self.me, &group.spec().name));
                 environment.push(("LUNKEEP_EPOCH".to_owned(), epoch.to_string()));
                 runner.supply(environment);
+                group.fenced_lease(fenced_lease);
                 group.claimed(now, epoch, self.member.view().is_some());
             }
             StorageEvent::Refused(refusal) => group.refused(now, &refusal),

@@ -152,6 +152,7 @@ pub async fn serve(
         announcer: Announcer::default(),
         helper,
         checksum: cluster.checksum(),
+        quorum_checksum: cluster.quorum_checksum(),
         report: Report::default(),
         origin,
         factory,

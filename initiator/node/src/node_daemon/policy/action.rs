@@ -7,8 +7,8 @@ use crate::cluster::keys::NodeId;
 /// An action for the caller to execute. A `resource` is an index in the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Claim the LUNs, preempting `over`, the key of a node that has stopped using them. Report the result to
-    /// `Group::claimed` or `Group::refused`.
+    /// Run `Group::claim_request`, which preempts `over`, the key of a node that has stopped using the LUNs.
+    /// Report the result to `Group::claimed` or `Group::refused`.
     Claim { over: Option<Key> },
     /// Start a resource, then call `Group::started` or `Group::failed`.
     Start { resource: usize },

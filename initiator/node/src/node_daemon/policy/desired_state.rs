@@ -1,14 +1,18 @@
-//! The state that every node stores and gossips: operators' commands, the nodes' initiator ports, and which
-//! groups are blocked by a failed stop. On a conflict, the entry with the higher version wins. Unknown fields
-//! are ignored.
+//! The state that every node stores and gossips: operators' commands, the nodes' initiator ports and
+//! configurations, each group's last claim, and which groups are blocked by a failed stop. On a conflict, the entry
+//! with the higher version wins. Unknown fields are ignored.
+
+mod claims;
+mod configurations;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::claims::LastClaim;
 use crate::cluster::keys::{NodeId, Origin};
 use crate::cluster::membership::round;
-use crate::limits::{FORMER_ORIGINS_MAX, NODES_MAX};
+use crate::limits::{FORMER_ORIGINS_MAX, GROUPS_MAX, NODES_MAX};
 use crate::node_daemon::settings::ClusterSettings;
 
 /// A group's placement, as set by an operator.
@@ -116,6 +120,13 @@ pub struct DesiredState {
     /// version that it had in `origins`.
     #[serde(rename = "f", skip_serializing_if = "BTreeMap::is_empty")]
     former_origins: BTreeMap<u16, BTreeSet<(u32, Origin)>>,
+    /// By node number: the quorum checksum of the configuration that the node last ran. `None` if it was heard
+    /// with another configuration than its listener's.
+    #[serde(rename = "c", skip_serializing_if = "BTreeMap::is_empty")]
+    configurations: BTreeMap<u16, Versioned<Option<u32>>>,
+    /// By group name.
+    #[serde(rename = "e", skip_serializing_if = "BTreeMap::is_empty")]
+    claims: BTreeMap<String, LastClaim>,
 }
 
 impl DesiredState {
@@ -306,6 +317,8 @@ impl DesiredState {
             changed |= merge_newer(self.blocks.entry(group.clone()).or_default(), entries);
         }
         changed |= self.merge_origins(other);
+        changed |= merge_newer(&mut self.configurations, &other.configurations);
+        changed |= merge_newer(&mut self.claims, &other.claims);
         changed | merge_newer(&mut self.pardons, &other.pardons)
     }
 
@@ -325,6 +338,13 @@ impl DesiredState {
         if self.origins.len() > NODES_MAX {
             self.origins.retain(|node, _| known(node));
             self.former_origins.retain(|node, _| known(node));
+        }
+        if self.configurations.len() > NODES_MAX {
+            self.configurations.retain(|node, _| known(node));
+        }
+        // A group that is removed and added again continues its epochs.
+        if self.claims.len() > GROUPS_MAX {
+            self.claims.retain(|group, _| cluster.group(group).is_some());
         }
     }
 }

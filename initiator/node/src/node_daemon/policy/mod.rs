@@ -17,6 +17,8 @@
 
 mod absent;
 mod action;
+mod claim_request;
+mod configurations;
 mod coordinators;
 mod desired_state;
 mod detour;
@@ -34,11 +36,13 @@ use std::time::Duration;
 
 pub(super) use absent::Absent;
 pub use action::Action;
+pub use claim_request::{ClaimRequest, Refusal};
+pub use configurations::note_configurations;
 pub(super) use coordinators::{marks, unshared};
 pub use desired_state::{Block, DesiredState, Place, UpdateOrigin};
 use failures::Verdict;
 pub(super) use group::can_block;
-pub use group::{Cleaned, CleanupRequest, Consequence, Group, Lease, Refusal};
+pub use group::{Cleaned, CleanupRequest, Consequence, Group, Lease};
 pub use notice::{EventKind, GroupEvent};
 pub use place::Situation;
 use place::{Placement, choose};

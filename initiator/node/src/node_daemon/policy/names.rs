@@ -26,6 +26,11 @@ impl Names {
         self.nodes.get(&node).map_or_else(|| format!("node {node}"), |name| format!("node {name}"))
     }
 
+    /// The word that selects the node in a command: its name, or its number if it is not configured.
+    pub(super) fn argument(&self, node: NodeId) -> String {
+        self.nodes.get(&node).cloned().unwrap_or_else(|| node.to_string())
+    }
+
     /// Describes a claim, as in `node beta, epoch 3`.
     pub(super) fn claim(&self, claim: ClaimKey) -> String {
         claim.to_string().replacen(&format!("node {}", claim.node), &self.node(claim.node), 1)

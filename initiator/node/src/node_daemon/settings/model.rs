@@ -70,6 +70,19 @@ impl ClusterSettings {
         (self.heartbeat * self.misses / 2).max(GROUP_LEASE_MIN)
     }
 
+    /// A checksum of the settings that decide who has quorum, and for how long. The nodes store it, so the text
+    /// must not change.
+    pub fn quorum_checksum(&self) -> u32 {
+        let mut text = format!("{} {}", self.heartbeat.as_micros(), self.misses);
+        for (id, node) in &self.nodes {
+            text += &format!(" {id}={}", node.votes);
+        }
+        for coordinator in &self.coordinators {
+            text += &format!(" {}", coordinator.checksum());
+        }
+        crc32c::crc32c(text.as_bytes())
+    }
+
     pub(crate) fn group(&self, name: &str) -> Option<&GroupSettings> {
         self.groups.iter().find(|group| group.name == name)
     }
@@ -123,8 +136,7 @@ pub struct GroupSettings {
     /// How long the owner may lack a path to a LUN while another node has one.
     pub path_wait: Duration,
     pub path_lost: PathLost,
-    /// The LUNs, in the order in which they are claimed. The node that claims the first LUN may preempt other
-    /// nodes' claims on the rest.
+    /// The LUNs, in the order in which they are claimed.
     pub luns: Vec<LunSettings>,
     /// The resources, sorted so that each comes after its dependencies.
     pub resources: Vec<ResourceSettings>,

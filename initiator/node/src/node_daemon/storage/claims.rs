@@ -11,79 +11,47 @@ use crate::cluster::claim::driver::{ClaimError, Claimed, Step};
 use crate::cluster::keys::{ClaimKey, EvictionProof, Evidence, NodeId};
 use crate::cluster::redirect::Refusal as Interrupted;
 use crate::limits::{CLAIM_LIMIT, CLAIM_PAUSE, CONTINUE_TRIES, PARK_LIMIT};
-use crate::node_daemon::policy::{Held, Refusal};
+use crate::node_daemon::policy::{ClaimRequest, Refusal};
 use crate::tasks;
 
 impl Task {
-    pub(super) async fn claim(&mut self, mut over: Option<EvictionProof>) {
-        let mut first = None;
-        for number in 0..self.units.len() {
-            // The node that claims the first LUN owns the whole group. It may therefore preempt the
-            // remaining LUNs without evidence that their holder has left the cluster.
-            match self.claim_one(number, over.take(), first.is_some()).await {
-                Ok(epoch) => first = first.or(Some(epoch)),
-                Err(refusal) => {
-                    // Park the LUNs that were already claimed, so that other nodes can take them.
-                    self.leave().await;
-                    return self.report(StorageEvent::Refused(refusal));
-                }
-            }
-        }
-        match self.serve() {
-            Ok(environment) => {
+    pub(super) async fn claim(&mut self, request: &ClaimRequest) {
+        match self.claim_and_serve(request).await {
+            Ok(claimed) => {
                 self.holds = true;
-                self.report(StorageEvent::Claimed {
-                    epoch: first.unwrap_or(0),
-                    environment,
-                    took: self.took(),
-                });
+                self.report(claimed);
             }
-            Err(reason) => {
+            Err(refusal) => {
+                // An attempt that was interrupted cannot be cancelled, so this replaces its session.
                 self.leave().await;
-                self.report(StorageEvent::Refused(Refusal::Unfit(reason.to_string())));
+                self.report(StorageEvent::Refused(refusal));
             }
         }
     }
 
-    async fn claim_one(
-        &mut self,
-        number: usize,
-        over: Option<EvictionProof>,
-        entitled: bool,
-    ) -> Result<u32, Refusal> {
-        let gone = || Refusal::Unreachable("there is no session".into());
-        let unit = self.units.get_mut(number).ok_or_else(gone)?;
-        let Some(claimed) = unit.claimed.clone().filter(|_| unit.up) else {
-            return Err(Refusal::Unreachable(unit.trouble.clone()));
-        };
-        unit.suspended = false;
-        let disk = unit.disk();
-        let ours = |key| ClaimKey::of(key).is_some_and(|key| key.cluster == self.context.cluster.tag);
-        let attempt = async {
-            let result = match over {
-                Some(departure) => claimed.take_over(departure).await,
-                None => claimed.acquire().await,
+    async fn claim_and_serve(&mut self, request: &ClaimRequest) -> Result<StorageEvent, Refusal> {
+        let mut disks = Vec::new();
+        let mut identities = Vec::new();
+        for unit in &self.units {
+            let Some(claimed) = unit.claimed.clone().filter(|_| unit.up) else {
+                return Err(Refusal::Unreachable(unit.trouble.clone()));
             };
-            match result {
-                Err(ClaimError::Failed(Failure::Busy { holder: Some(key) })) if entitled && ours(key) => {
-                    let reason = "this node holds the group's first LUN".to_owned();
-                    claimed.take_over(EvictionProof::new(key, Evidence::Cluster { reason })).await
-                }
-                result => result,
-            }
-        };
-        match timeout(CLAIM_LIMIT, attempt).await {
-            Ok(Ok(epoch)) => Ok(epoch),
-            // Other nodes started sharing the LUN at the same time.
-            Ok(Err(ClaimError::Failed(Failure::Busy { holder: None }))) if self.shared => Err(Refusal::Raced),
-            Ok(Err(error)) => Err(refusal(error, disk)),
-            Err(_) => {
-                // The claim attempt has timed out and cannot be cancelled, so replace the LUN's session. If
-                // the attempt did acquire the reservation, the next attempt reuses that reservation.
-                self.open(number, Duration::ZERO);
-                Err(Refusal::Unreachable(format!("no claim within {} s", CLAIM_LIMIT.as_secs())))
-            }
+            disks.push(claimed);
+            identities.push(unit.disk());
         }
+        let limit = CLAIM_LIMIT.saturating_mul(u32::try_from(disks.len()).unwrap_or(u32::MAX));
+        let Ok(result) = timeout(limit, request.run(disks.clone(), &identities)).await else {
+            for number in 0..self.units.len() {
+                self.open(number, Duration::ZERO);
+            }
+            return Err(Refusal::Unreachable(format!("no claim within {} s", limit.as_secs())));
+        };
+        let epoch = result?;
+        let environment = self.serve().map_err(|reason| Refusal::Unfit(reason.to_string()))?;
+        let fenced_timeout = disks.iter().filter_map(Claimed::predecessor_timeout).max().unwrap_or_default();
+        // A claim's lease lasts for nine tenths of its timeout.
+        let fenced_lease = fenced_timeout * 9 / 10;
+        Ok(StorageEvent::Claimed { epoch, fenced_lease, environment, took: self.took() })
     }
 
     /// Formats the total latency of each claim step, such as `fence 1200 us`.
@@ -147,21 +115,4 @@ pub(super) async fn continue_claim(claimed: &Claimed, over: Key, reason: &str) -
         // Retry, because the holder was in the middle of releasing (parking) its claim.
     }
     Err(last)
-}
-
-fn refusal(error: ClaimError, disk: u32) -> Refusal {
-    match error {
-        ClaimError::Failed(Failure::Busy { holder: Some(key) }) => Refusal::Held(Held { key: key.0, disk }),
-        ClaimError::Failed(failure @ Failure::Namesake(_)) => Refusal::Namesake(failure.to_string()),
-        ClaimError::Failed(Failure::InformationLost) => Refusal::Forgotten,
-        // `ClaimError::Phase` means that this node still holds the LUN as a helper for another node. Handle
-        // it like a lost race.
-        ClaimError::Failed(Failure::LostRace { .. }) | ClaimError::Phase(_) => Refusal::Raced,
-        ClaimError::Failed(Failure::Command { reason }) => Refusal::Failed(reason),
-        error
-        @ (ClaimError::Failed(Failure::Sessions { .. }) | ClaimError::Gone | ClaimError::Command(_)) => {
-            Refusal::Unreachable(error.to_string())
-        }
-        error => Refusal::Unfit(error.to_string()),
-    }
 }

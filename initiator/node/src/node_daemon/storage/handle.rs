@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lunkeep_common::name::IscsiName;
 use tokio::sync::mpsc::{self, UnboundedSender};
@@ -10,10 +11,10 @@ use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{Task, Unit};
-use crate::cluster::keys::{EvictionProof, Evidence, NodeId, Peers};
+use crate::cluster::keys::{Evidence, NodeId, Peers};
 use crate::cluster::membership::Secret;
 use crate::iscsi::engine::state::StateFolder;
-use crate::node_daemon::policy::{Moment, Refusal};
+use crate::node_daemon::policy::{ClaimRequest, Moment, Refusal};
 use crate::node_daemon::relay::IncomingRequest;
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings, PathLost};
 use crate::tasks;
@@ -29,8 +30,9 @@ pub(crate) enum StorageEvent {
     Obstacle(Option<String>),
     /// All LUNs are claimed.
     Claimed {
-        /// The epoch of the claim on the group's first LUN.
         epoch: u32,
+        /// The length of the fenced owner's lease, or zero if no claim record states it.
+        fenced_lease: Duration,
         /// Environment variables for the group's resources.
         environment: Vec<(String, String)>,
         /// The latency of each step, for the log.
@@ -69,7 +71,7 @@ pub(crate) enum StorageEvent {
 /// A command to the storage task.
 pub(crate) enum Command {
     /// Claim the LUNs. `StorageEvent::Claimed` or `StorageEvent::Refused` follows.
-    Claim(Option<EvictionProof>),
+    Claim(ClaimRequest),
     /// The group's programs are being killed. Requests then fail if a LUN is unreachable, because a process
     /// blocked on I/O in the kernel cannot die.
     Killing,

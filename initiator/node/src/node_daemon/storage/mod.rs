@@ -13,8 +13,7 @@
 //! | `help` | the same service for other nodes |
 //! | `notice` | telling the target of that service |
 //!
-//! LUNs are claimed in the order of the configuration. The node that wins the first one takes the others from
-//! any node of the cluster, so a group is never split between two nodes.
+//! The LUNs are claimed as one by the library's `ClaimSet`; see `policy::ClaimRequest`.
 
 mod check;
 mod claims;
@@ -37,7 +36,7 @@ use lunkeep_common::text::TargetAddress;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -49,13 +48,14 @@ use super::relay::IncomingRequest;
 use super::settings::{LunSettings, Portals};
 use crate::block::io::is_restart;
 use crate::block::{BlockDevice, Event as DeviceEvent};
+use crate::cluster::claim::Event;
 use crate::cluster::claim::driver::Claimed;
-use crate::cluster::claim::{Event, Lease};
 use crate::cluster::lock::driver::Locks;
 use crate::cluster::membership::driver::now;
 use crate::cluster::redirect::driver::Redirected;
 use crate::cluster::redirect::{Action, Continued, Refusal, Route};
 use crate::limits::{OPEN_PAUSE, PARK_LIMIT};
+use crate::nbd::claimed::ExportedDisk;
 use crate::tasks;
 use login::{listen, open};
 
@@ -77,6 +77,7 @@ struct Unit {
     history: witnessed::WriteHistory,
     /// The LUN has a session.
     up: bool,
+    /// The I/O of the group's resources is paused on this LUN. Never set while the group is not here.
     suspended: bool,
     /// When the last check was sent that confirmed the claim.
     confirmed: Moment,
@@ -85,7 +86,7 @@ struct Unit {
     obstacle: Option<String>,
     /// The task that opens the LUN and forwards its events.
     listener: Option<AbortHandle>,
-    server: Option<(CancellationToken, JoinHandle<std::io::Result<()>>)>,
+    export: Option<ExportedDisk>,
     /// The exported device, if it supports redirection.
     device: Option<Redirected>,
     /// See [`Task::monitor`].
@@ -123,7 +124,7 @@ impl Unit {
             trouble,
             obstacle: None,
             listener: None,
-            server: None,
+            export: None,
             device: None,
             monitor_task: None,
             looks: 0,
@@ -158,18 +159,13 @@ impl Unit {
         self.restarted.elapsed()
     }
 
-    /// Updates `confirmed` from the claim's lease, which lasts for `duration`. The event that reports a
-    /// confirmation may have waited through a stall.
-    fn note_renewal(&mut self, duration: Duration) {
+    /// Updates `confirmed` from the claim, because the event that reports a confirmation may have waited through
+    /// a stall.
+    fn note_renewal(&mut self) {
         let now = now();
-        let sent = match self.claimed.as_ref().map(|claimed| *claimed.lease().borrow()) {
-            Some(Lease::Until(end)) => {
-                now.saturating_sub((tokio::time::Instant::now() + duration).duration_since(end))
-            }
-            Some(Lease::Unlimited) => now,
-            Some(Lease::None) | None => return,
-        };
-        self.confirmed = self.confirmed.max(sent);
+        if let Some(sent) = self.claimed.as_ref().and_then(Claimed::confirmed_at) {
+            self.confirmed = self.confirmed.max(now.saturating_sub(sent.elapsed()));
+        }
     }
 
     fn set_monitor(&mut self, monitor_task: Option<AbortHandle>) {
@@ -247,7 +243,7 @@ impl Task {
         loop {
             tokio::select! {
                 command = command_inbox.recv() => match command {
-                    Some(Command::Claim(over)) => self.claim(over).await,
+                    Some(Command::Claim(request)) => self.claim(&request).await,
                     Some(Command::Killing) => self.dying = true,
                     Some(Command::Release(when)) => (self.dying, free) = (true, when),
                     Some(Command::Redirect(helper)) => self.redirect(helper),
@@ -288,7 +284,9 @@ impl Task {
         if let Some(listener) = unit.listener.take() {
             listener.abort();
         }
-        unit.up = false;
+        if std::mem::take(&mut unit.up) && after.is_zero() {
+            unit.trouble = format!("{}: logging in", unit.spec.url.target);
+        }
         let (old, shared) = (unit.claimed.take(), self.shared);
         let (context, slot, spec, unit_events) =
             (self.context.clone(), unit.slot, unit.spec.clone(), self.unit_events.clone());
@@ -363,13 +361,13 @@ impl Task {
             UnitEvent::Device(_) => {
                 let _ = unit.quiet();
             }
-            UnitEvent::Claim(Event::Suspended) if direct => {
+            UnitEvent::Claim(Event::Suspended) if direct && self.holds => {
                 unit.suspended = true;
                 self.report(StorageEvent::Suspended);
             }
             UnitEvent::Claim(Event::Resumed | Event::StillOurs) if direct || way == Route::Returning => {
                 unit.suspended = false;
-                unit.note_renewal(self.context.cluster.lease());
+                unit.note_renewal();
                 self.confirm();
             }
             UnitEvent::Claim(Event::Lost(loss)) if self.holds => {
@@ -397,7 +395,7 @@ impl Task {
             UnitEvent::Wanted(action) => self.perform(number, action),
             UnitEvent::Answered(over, answer) => self.helped(number, over, answer),
             UnitEvent::Reclaimed(over, result) => self.reclaimed(number, over, result),
-            UnitEvent::WritesLost if self.holds && unit.server.is_some() => {
+            UnitEvent::WritesLost if self.holds && unit.export.is_some() => {
                 let reason = format!("{name} LUN {} has lost unflushed writes", unit.spec.url.lun);
                 // Fail I/O to the group's other LUNs too, as a power failure would.
                 self.end.cancel();

@@ -3,7 +3,6 @@
 use std::fs::DirBuilder;
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +19,8 @@ use crate::cluster::lock::driver::{AcquireError, Locks, LocksConfig};
 use crate::cluster::redirect::Route;
 use crate::cluster::redirect::driver::Redirected;
 use crate::limits::PARK_LIMIT;
-use crate::nbd::{Export, ExportError, Server, Socket, SocketError};
+use crate::nbd::claimed::{self, ExportedDisk};
+use crate::nbd::{ExportError, Socket, SocketError};
 use crate::node_daemon::error::FileError;
 use crate::tasks;
 
@@ -44,6 +44,8 @@ pub(super) enum ServeError {
 enum ParkError {
     #[error("it cannot be parked without a session")]
     NoSession,
+    #[error("an attempt to claim it has not ended")]
+    Claiming,
     #[error("the claim was already lost")]
     Lost,
     #[error(transparent)]
@@ -55,8 +57,6 @@ enum ParkError {
 impl Task {
     /// Exports each LUN on its own socket. Returns the environment variables for the resources.
     pub(super) fn serve(&mut self) -> Result<Vec<(String, String)>, ServeError> {
-        let suffixes: Vec<_> = self.units.iter().map(|unit| unit.spec.variable()).collect();
-        let mut environment = vec![("LUNKEEP_LUNS".to_owned(), suffixes.join(" "))];
         (self.dying, self.end) = (false, CancellationToken::new());
         if !self.context.sockets.exists() {
             // Recreate the socket directory, which was removed after the daemon started.
@@ -68,6 +68,7 @@ impl Task {
             let path = self.context.sockets.join(format!("{}-{number}.sock", self.group));
             let socket = Socket::bind(&path)?;
             let (geometry, key) = (claimed.geometry(), claimed.status().borrow().key);
+            unit.suspended = false;
             unit.content_id = claimed.content_id();
             if self.shared {
                 unit.locks = Some(Locks::start(Arc::new(claimed.clone()), LocksConfig::default())?);
@@ -87,23 +88,19 @@ impl Task {
                 device = Arc::new(Witnessed { device: Arc::new(redirected), history, block_len });
             }
             let device = Arc::new(Served { device, end: self.end.clone() });
-            let export = Export {
-                name: String::new(),
-                description: geometry.identity,
-                read_only: geometry.read_only,
-                device,
-            };
-            let server = Server::new(socket, export)?;
-            let (lost, end, unit_events) = (server.writes_lost(), server.end(), self.unit_events.clone());
+            let export = ExportedDisk::start(unit.spec.variable(), socket, geometry.identity, device)?;
+            let loses_writes = export.loses_writes();
+            let unit_events = self.unit_events.clone();
             tasks::spawn(async move {
-                if end.run_until_cancelled(lost.cancelled()).await.is_some() {
+                if loses_writes.await {
                     drop(unit_events.send((number, UnitEvent::WritesLost)));
                 }
             });
-            unit.server = Some((server.end(), tasks::spawn(server.run())));
-            environment.extend(names(&unit.spec.variable(), number, &path));
+            unit.export = Some(export);
         }
-        Ok(environment)
+        let exports: Vec<_> = self.units.iter().filter_map(|unit| unit.export.as_ref()).collect();
+        let variables = claimed::variables(&exports).into_iter();
+        Ok(variables.map(|(name, value)| (name, value.display().to_string())).collect())
     }
 
     /// Fails all requests if the group's programs are being killed while a LUN is unreachable. A process that
@@ -118,7 +115,7 @@ impl Task {
     pub(super) async fn leave(&mut self) -> String {
         self.holds = false;
         let mut trouble = self.leave_units(1..self.units.len()).await;
-        // Release the first LUN last, because the node that claims the first LUN takes over the whole group.
+        // Park the first LUN last, so that the next owner does not fence a LUN that is still being flushed.
         trouble.extend(self.leave_units(0..1).await);
         trouble.join("; ")
     }
@@ -153,10 +150,12 @@ impl Unit {
     /// of [`park`].
     fn leave(&mut self) -> impl Future<Output = (Option<String>, Result<(), ParkError>)> + Send + 'static {
         self.set_monitor(None);
-        let (device, server, locks, loan) =
-            (self.device.take(), self.server.take(), self.locks.take(), self.loan.take());
+        let device = self.device.take();
+        let export = self.export.take();
+        let locks = self.locks.take();
+        let loan = self.loan.take();
         let claimed = self.claimed.clone();
-        let suspended = self.suspended;
+        let suspended = std::mem::take(&mut self.suspended);
         async move {
             if let Some(device) = device.as_ref().filter(|device| device.route() != Route::Direct) {
                 // Fail redirected requests before stopping the NBD server. They may be waiting for a path to
@@ -164,11 +163,10 @@ impl Unit {
                 device.end("this node has released the claim");
             }
             let mut failed_write = None;
-            if let Some((end, server)) = server {
-                end.cancel();
+            if let Some(mut export) = export {
                 // Limit the wait, since the NBD clients are dead. Requests that do not complete in time end
                 // when the session closes.
-                if let Ok(Ok(Err(error))) = timeout(PARK_LIMIT, server).await {
+                if let Ok(Ok(Err(error))) = timeout(PARK_LIMIT, export.stop()).await {
                     failed_write = Some(error.to_string());
                 }
             }
@@ -190,9 +188,12 @@ impl Unit {
 /// Flushes a claimed LUN and parks it, so that another node can claim it. Sets `lost` if the flush reveals
 /// lost writes.
 async fn park(claimed: &Claimed, suspended: bool, lost: &mut Option<String>) -> Result<(), ParkError> {
-    let phase = claimed.status().borrow().phase;
-    if claimed.lun().session().is_none() && !matches!(phase, Phase::Idle | Phase::Lost) {
-        return Err(ParkError::NoSession);
+    match claimed.phase() {
+        Phase::Idle => return Ok(()),
+        Phase::Claiming => return Err(ParkError::Claiming),
+        Phase::Lost => {}
+        _ if claimed.lun().session().is_none() => return Err(ParkError::NoSession),
+        _ => {}
     }
     let leaving = async {
         // Flush to detect writes that were lost in a target restart. The group's programs are dead, so
@@ -210,17 +211,4 @@ async fn park(claimed: &Claimed, suspended: bool, lost: &mut Option<String>) -> 
         Err(ClaimError::Phase(Phase::Lost)) => Err(ParkError::Lost),
         parked => parked.map_err(ParkError::Claim),
     }
-}
-
-/// The variables `NBD_SOCKET_name` and `NBD_URI_name`, plus `NBD_SOCKET` and `NBD_URI` for the first LUN.
-fn names(name: &str, number: usize, path: &Path) -> Vec<(String, String)> {
-    let socket = path.display().to_string();
-    // See the NBD project's `doc/uri.md`. The directory's name needs no escaping.
-    let uri = format!("nbd+unix:///?socket={socket}");
-    let mut names =
-        vec![(format!("NBD_SOCKET_{name}"), socket.clone()), (format!("NBD_URI_{name}"), uri.clone())];
-    if number == 0 {
-        names.extend([("NBD_SOCKET".to_owned(), socket), ("NBD_URI".to_owned(), uri)]);
-    }
-    names
 }

@@ -54,10 +54,11 @@ pub struct ClaimOptions {
     /// Bytes of unflushed writes that an exclusive claim keeps, to write them again if the target loses its
     /// cache. 64 MiB by default; zero turns replay off.
     pub replay_buffer: u64,
-    /// Gives the claim a [`Lease`](super::Lease) of nine tenths of this time, and makes
-    /// [`Claimed::ready`](super::Claimed::ready) allow all of it for a fenced owner's lease. The nodes of a
-    /// LUN must use the same value, normally the standby timeout. Heartbeats renew the lease; without them,
-    /// the checks of the reservation do, at least four times in this period. `None` by default.
+    /// Gives the claim a [`Lease`](super::Lease) of nine tenths of this time, normally the standby timeout, and
+    /// makes [`Claimed::ready`](super::Claimed::ready) wait for a fenced owner's lease. Nodes may use different
+    /// values. A shared claim, and a whole-disk claim on a target other than Lunkeep, use at most two seconds.
+    /// Heartbeats renew the lease; without them, the checks of the reservation do, at least four times in each
+    /// lease. `None` by default.
     pub lease_timeout: Option<Duration>,
 }
 

@@ -73,7 +73,8 @@ impl Run {
                 Answer::Status(status)
             }
             Command::ReadRecord => self.metadata.read_record(self.site).await?,
-            Command::WriteRecord { new, .. } => self.metadata.write_record(new).await?,
+            // A flush under a granted claim could consume the error that reports the loss of the user's writes.
+            Command::WriteRecord { new, .. } => self.metadata.write_record(new, !self.owned).await?,
             _ => match wire::request(command, RecordPlace { lba: 0, block_len: 0, force_unit_access: false })
             {
                 Ok(Some(request)) => {

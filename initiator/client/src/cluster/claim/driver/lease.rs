@@ -5,6 +5,8 @@
 //!   command was executed before the successor's PREEMPT, so a whole timeout after the PREEMPT is enough.
 //! * A standby may count from the last change of PRGENERATION instead, if the next changes were all its own.
 //!   An owner with heartbeats therefore renews its lease only by commands that change PRGENERATION.
+//! * The successor waits for the owner's timeout, which is in the claim record, and at least for its own. Where
+//!   no record can state it, the owner uses at most [`STANDARD_LEASE_TIMEOUT`], and the successor at least that.
 //! * A node that finds a parked key does not wait, so parking is delayed while any lease may be running.
 //!
 //! `tests/model/src/lease.rs` is the model.
@@ -17,6 +19,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{ClaimError, Claimed};
 use crate::cluster::claim::Phase;
+use crate::cluster::claim::machine::Predecessor;
+use crate::limits::STANDARD_LEASE_TIMEOUT;
 
 /// Bounds the timeout, so that adding it to an instant cannot overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 30);
@@ -68,23 +72,47 @@ pub(super) struct Leases {
 
 #[derive(Debug)]
 struct State {
-    /// The end of the own lease. It is tracked during an attempt too, and published from the grant on.
-    end: Instant,
+    /// When the latest command was sent that the target has confirmed. It is tracked during an attempt too.
+    renewed: Option<Instant>,
+    /// The timeout of the granted claim, which can be shorter than the configured one.
+    granted_timeout: Duration,
     /// The end of the leases that earlier attempts and claims have left running.
     earlier_end: Instant,
-    /// The end of the lease that the latest attempt has displaced.
-    displaced_end: Instant,
+    /// The owner that the latest attempt has fenced.
+    displaced: Option<Displaced>,
     /// The silence that led to the attempt, with PRGENERATION advanced by this node's own changes.
     silence: Option<Silence>,
     /// When the session last changed. A restart of the target can set PRGENERATION back.
     session_since: Instant,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Displaced {
+    /// Its lease was not renewed after this instant.
+    since: Instant,
+    /// The default until the claim record has been read.
+    predecessor: Predecessor,
+}
+
+impl State {
+    /// A tenth of the timeout is left as a margin for suspending processes, and for clock drift.
+    fn lease(&self) -> Lease {
+        let length = self.granted_timeout - self.granted_timeout / 10;
+        Lease::Until(self.renewed.map_or(self.session_since, |sent| sent + length))
+    }
+}
+
 impl Leases {
     pub(super) fn new(timeout: Option<Duration>) -> Self {
         let now = Instant::now();
-        let state =
-            State { end: now, earlier_end: now, displaced_end: now, silence: None, session_since: now };
+        let state = State {
+            renewed: None,
+            granted_timeout: Duration::ZERO,
+            earlier_end: now,
+            displaced: None,
+            silence: None,
+            session_since: now,
+        };
         Self {
             timeout: timeout.map(|timeout| timeout.min(TIMEOUT_MAX)),
             own: watch::Sender::new(Lease::None),
@@ -92,19 +120,25 @@ impl Leases {
         }
     }
 
-    /// Renews the own lease with a confirmed command. A tenth of the timeout is left as a margin for
-    /// suspending processes, and for clock drift.
+    /// Renews the own lease with a confirmed command.
     pub(super) fn renew(&self, sent: Instant) {
-        let Some(timeout) = self.timeout else { return };
         let mut state = self.state.lock();
-        state.end = state.end.max(sent + (timeout - timeout / 10));
-        let renewed = Lease::Until(state.end);
-        self.own.send_if_modified(|own| *own != Lease::None && std::mem::replace(own, renewed) != renewed);
+        state.renewed = state.renewed.max(Some(sent));
+        let renewed = state.lease();
+        self.own.send_if_modified(|own| {
+            matches!(own, Lease::Until(_)) && std::mem::replace(own, renewed) != renewed
+        });
     }
 
-    pub(super) fn grant(&self) {
-        let state = self.state.lock();
-        self.own.send_replace(self.timeout.map_or(Lease::Unlimited, |_| Lease::Until(state.end)));
+    /// Begins the own lease. `is_recorded` says whether a successor finds its timeout in the claim record.
+    pub(super) fn grant(&self, is_recorded: bool) {
+        let Some(timeout) = self.timeout else {
+            self.own.send_replace(Lease::Unlimited);
+            return;
+        };
+        let mut state = self.state.lock();
+        state.granted_timeout = if is_recorded { timeout } else { timeout.min(STANDARD_LEASE_TIMEOUT) };
+        self.own.send_replace(state.lease());
     }
 
     pub(super) fn revoke(&self) {
@@ -113,7 +147,8 @@ impl Leases {
 
     pub(super) fn begin_attempt(&self, silence: Option<Silence>) {
         let mut state = self.state.lock();
-        state.earlier_end = state.earlier_end.max(state.displaced_end);
+        state.earlier_end = self.end_of_predecessors(&state);
+        state.displaced = None;
         state.silence = silence;
     }
 
@@ -136,34 +171,45 @@ impl Leases {
 
     /// Records that a holder which had not parked is fenced by now.
     pub(super) fn displace(&self) {
-        self.state.lock().displaced_end = self.after(Instant::now());
+        let mut state = self.state.lock();
+        let predecessor = state.displaced.map(|displaced| displaced.predecessor).unwrap_or_default();
+        state.displaced = Some(Displaced { since: Instant::now(), predecessor });
+    }
+
+    /// Records what the claim record says about the displaced holder.
+    pub(super) fn learn(&self, predecessor: Predecessor) {
+        let mut state = self.state.lock();
+        let since = state.displaced.map_or_else(Instant::now, |displaced| displaced.since);
+        state.displaced = Some(Displaced { since, predecessor });
     }
 
     /// Records that the displaced holder stayed silent until it was fenced.
     pub(super) fn confirm_silence(&self) {
         let mut state = self.state.lock();
-        if let Some(silence) = state.silence.filter(|silence| silence.since > state.session_since) {
-            state.displaced_end = state.displaced_end.min(self.after(silence.since));
+        let silence = state.silence.filter(|silence| silence.since > state.session_since);
+        if let (Some(silence), Some(displaced)) = (silence, &mut state.displaced) {
+            displaced.since = displaced.since.min(silence.since);
         }
     }
 
     /// Makes the next parking wait for the own lease, which must not be renewed any more.
     pub(super) fn let_expire(&self) {
         let mut state = self.state.lock();
-        state.earlier_end = state.earlier_end.max(self.after(Instant::now()));
+        state.earlier_end = state.earlier_end.max(Instant::now() + state.granted_timeout);
     }
 
     pub(super) fn predecessor_end(&self) -> Instant {
-        let state = self.state.lock();
-        state.earlier_end.max(state.displaced_end)
+        self.end_of_predecessors(&self.state.lock())
     }
 
-    pub(super) fn timeout(&self) -> Duration {
-        self.timeout.unwrap_or_default()
+    fn end_of_predecessors(&self, state: &State) -> Instant {
+        let Some(displaced) = state.displaced else { return state.earlier_end };
+        state.earlier_end.max(displaced.since + self.wait_for(displaced.predecessor))
     }
 
-    fn after(&self, start: Instant) -> Instant {
-        start + self.timeout()
+    /// How long this node waits after fencing `predecessor`. A node without leases does not wait.
+    fn wait_for(&self, predecessor: Predecessor) -> Duration {
+        self.timeout.map_or(Duration::ZERO, |own| own.max(predecessor.timeout().min(TIMEOUT_MAX)))
     }
 }
 
@@ -201,9 +247,23 @@ impl Claimed {
         }
     }
 
-    /// How long a fenced node's lease can last. Zero without leases.
+    /// When the latest command was sent by which the target has confirmed this claim.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn confirmed_at(&self) -> Option<Instant> {
+        self.leases.state.lock().renewed
+    }
+
+    /// The lease timeout that the claim record stated when this claim fenced its predecessor.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn predecessor_timeout(&self) -> Option<Duration> {
+        self.leases.state.lock().displaced?.predecessor.recorded_timeout
+    }
+
+    /// How long the lease of a node that was fenced from a shared LUN can last. Zero without leases.
     pub(crate) fn lease_timeout(&self) -> Duration {
-        self.leases.timeout()
+        self.leases.wait_for(Predecessor::default())
     }
 }
 
@@ -221,7 +281,7 @@ mod tests {
         let first = Instant::now();
         leases.renew(first);
         assert_eq!(own(), Lease::None);
-        leases.grant();
+        leases.grant(true);
         assert_eq!(own(), Lease::Until(first + 900 * SECOND));
         leases.renew(first + SECOND);
         leases.renew(first);
@@ -229,6 +289,23 @@ mod tests {
         leases.revoke();
         leases.renew(first + 2 * SECOND);
         assert_eq!(own(), Lease::None);
+    }
+
+    #[test]
+    fn lease_that_no_record_states_is_at_most_the_standard_one() {
+        let leases = Leases::new(Some(TIMEOUT));
+        let sent = Instant::now();
+        leases.renew(sent);
+        leases.grant(false);
+        assert_eq!(*leases.own.borrow(), Lease::Until(sent + STANDARD_LEASE_TIMEOUT / 10 * 9));
+    }
+
+    #[test]
+    fn successor_waits_at_least_the_standard_timeout_unless_the_record_states_one() {
+        let leases = Leases::new(Some(SECOND / 4));
+        let fenced = Instant::now();
+        leases.displace();
+        assert!(leases.predecessor_end() >= fenced + STANDARD_LEASE_TIMEOUT);
     }
 
     #[test]

@@ -121,8 +121,13 @@ pub async fn registered_by_claims(lun: &Lun, ports: &[InitiatorPort]) -> Vec<Isi
 }
 
 async fn recorded_claim(lun: &Lun) -> Option<ClaimKey> {
+    ClaimKey::of(record(lun).await?.key)
+}
+
+/// The LUN's claim record, if it has one that can be read without a claim.
+pub(super) async fn record(lun: &Lun) -> Option<ClaimRecord> {
     let metadata = Metadata::new(lun.clone());
     let read = until_processed(|| metadata.read_record(RecordSite::Outside { check_last_mib: true }));
     let Ok(Answer::Block(block)) = read.await else { return None };
-    ClaimKey::of(ClaimRecord::decode(&block).ok()??.key)
+    ClaimRecord::decode(&block).ok()?
 }

@@ -37,6 +37,10 @@ impl Location {
     pub(super) fn locks(self) -> Option<Layout> {
         self.last_mib.or(self.area)
     }
+
+    pub(super) const fn has_record(self) -> bool {
+        self.last_mib.is_some() || self.area.is_some()
+    }
 }
 
 /// The result of the last `read_record`.
@@ -163,15 +167,15 @@ impl Metadata {
     }
 
     /// Runs [`Command::WriteRecord`]: overwrites every copy of the claim record that `read_record` last
-    /// found.
-    pub(super) async fn write_record(&self, new: &[u8]) -> Result<Answer, Error> {
+    /// found. Unless `durably` is set, a crash of the target may undo the write.
+    pub(super) async fn write_record(&self, new: &[u8], durably: bool) -> Result<Answer, Error> {
         // Resize the claim record to exactly one block. It may have been encoded for a different block size,
         // because the real size can be unknown until the LUN is reserved.
         let mut new = new.to_vec();
         new.resize(self.lun.geometry().block_len as usize, 0);
         let (new, copies) = (new.as_slice(), self.found.lock().copies.clone());
         for (index, (lba, old)) in copies.into_iter().enumerate() {
-            match self.replace(lba, &old, new).await? {
+            match self.replace(lba, &old, new, durably).await? {
                 Answer::Good => {}
                 other => return Ok(other),
             }
@@ -184,8 +188,8 @@ impl Metadata {
         Ok(Answer::Good)
     }
 
-    /// Replaces one block durably with COMPARE AND WRITE.
-    pub(super) async fn replace(&self, lba: u64, old: &[u8], new: &[u8]) -> Result<Answer, Error> {
+    /// Replaces one block with COMPARE AND WRITE.
+    async fn replace(&self, lba: u64, old: &[u8], new: &[u8], durably: bool) -> Result<Answer, Error> {
         let force_unit_access = self.lun.has_force_unit_access();
         let place = RecordPlace { lba, block_len: self.lun.geometry().block_len, force_unit_access };
         let command = Command::WriteRecord { expected: old.to_vec(), new: new.to_vec() };
@@ -196,7 +200,7 @@ impl Metadata {
         // Do not flush after a write to the target's metadata area, which has no write cache. The flush could
         // fail because of a previous owner's writes to the LUN's data.
         let is_cached = lba.saturating_mul(self.lun.geometry().block_len.into()) < Layout::METADATA_OFFSET;
-        if answer == Answer::Good && !force_unit_access && is_cached {
+        if answer == Answer::Good && durably && !force_unit_access && is_cached {
             self.lun.run(&SynchronizeCache).await?;
         }
         Ok(answer)

@@ -37,6 +37,9 @@ mod metadata;
 mod occupied;
 mod registrations;
 pub(crate) mod reread;
+mod set;
+mod set_disk;
+mod set_standby;
 mod space;
 mod standby;
 mod task;
@@ -55,10 +58,12 @@ use tokio::time::Instant;
 
 pub use crate::cluster::claim::DiskLayout;
 pub use config::{ClaimError, ClaimOptions, ClaimedConfig, Status, Step};
+pub(crate) use heartbeat::Pulse;
 pub use lease::Lease;
 pub use local::registered_by_claims;
 pub use locks::LockArea;
 pub use registrations::look;
+pub use set::{ClaimSet, Epochs, Refused, SetDisk, Turn};
 pub use standby::StandbyEvent;
 
 use crate::block::delivery;
@@ -114,6 +119,15 @@ impl Claimed {
     /// [`ClaimError::Open`] if the login or probe fails, and [`ClaimError::Layout`] if the LUN cannot hold a
     /// requested last-MiB layout.
     pub async fn open_with(config: ClaimedConfig, options: ClaimOptions) -> Result<Self, ClaimError> {
+        Self::open_in_set(config, options, Pulse::alone()).await
+    }
+
+    /// Like [`Claimed::open_with`], for a disk whose heartbeats depend on those of others.
+    pub(crate) async fn open_in_set(
+        config: ClaimedConfig,
+        options: ClaimOptions,
+        pulse: Pulse,
+    ) -> Result<Self, ClaimError> {
         let ClaimedConfig { mut lun, cluster, node, mode, peers, watch, early } = config;
         let (suspensions, notice) = Suspensions::new();
         lun.policy = Some(suspensions.policy());
@@ -136,7 +150,7 @@ impl Claimed {
         }
         let (space_in, space) = watch::channel(Space::expected(&lun, options.layout, cluster).await);
         let machine = Machine::new(claim::Config { cluster, node, mode, block_len }).at(port).among(peers);
-        let machine = machine.with_heartbeat(options.heartbeat);
+        let machine = machine.with_heartbeat(options.heartbeat).with_lease_timeout(options.lease_timeout);
         let (messages, inbox) = mpsc::channel(16);
         let (events, _) = broadcast::channel(CLAIM_EVENTS_KEPT);
         let (status_in, status) = watch::channel(Status::of(&machine));
@@ -154,7 +168,7 @@ impl Claimed {
         tasks::spawn(task.run(inbox, notice, watch));
         let (confirmed, heartbeat) = watch::channel(None);
         if options.heartbeat {
-            tasks::spawn(heartbeat::run(lun.clone(), status.clone(), confirmed, leases.clone()));
+            tasks::spawn(heartbeat::run(lun.clone(), status.clone(), confirmed, leases.clone(), pulse));
         }
         Ok(Self { lun, cluster, shared, local, space, messages, events, status, steps, heartbeat, leases })
     }

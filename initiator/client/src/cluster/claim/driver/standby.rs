@@ -18,6 +18,7 @@ use super::task::Attempt;
 use super::{ClaimError, Claimed};
 use crate::cluster::claim::{ClaimKey, EvictionProof, Evidence, Failure, KeyKind};
 use crate::iscsi::commands::PersistentReadReservation;
+use crate::limits::STANDARD_LEASE_TIMEOUT;
 
 /// The delay between claim attempts when there is no owner whose heartbeats can be monitored.
 const RETRY: Duration = Duration::from_millis(100);
@@ -50,6 +51,32 @@ pub enum StandbyEvent {
     },
 }
 
+/// How the standby of one LUN depends on other LUNs. The defaults are those of a LUN that is claimed alone.
+pub(super) trait Role: Sync {
+    /// Completes when the LUN may be claimed. Until then its owner's heartbeats are only watched.
+    fn begins(&self) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+
+    /// Receives the result of each poll before [`Role::begins`]: whether it showed that no live owner sends
+    /// heartbeats.
+    fn observed(&self, _is_unattended: bool) {}
+
+    /// Whether an owner whose heartbeats have stopped may be fenced now.
+    fn may_fence(&self) -> bool {
+        true
+    }
+
+    /// The lowest epoch that the next attempt may get.
+    fn least_epoch(&self) -> impl Future<Output = u32> + Send {
+        std::future::ready(0)
+    }
+}
+
+struct Alone;
+
+impl Role for Alone {}
+
 /// What a standby has seen of one owner's heartbeats.
 struct Watch {
     owner: Key,
@@ -60,7 +87,7 @@ struct Watch {
 
 impl Claimed {
     /// The default timeout for [`Claimed::stand_by`].
-    pub const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
+    pub const STANDBY_TIMEOUT: Duration = STANDARD_LEASE_TIMEOUT;
     /// The shortest timeout for [`Claimed::stand_by`]. A shorter one is raised to this.
     pub const STANDBY_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
@@ -92,22 +119,18 @@ impl Claimed {
         timeout: Duration,
         report: impl FnMut(StandbyEvent),
     ) -> Result<u32, ClaimError> {
-        self.stand_by_after(std::future::ready(()), timeout, report).await
+        self.stand_by_as(&Alone, timeout, report).await
     }
 
-    /// As [`Claimed::stand_by_with`], but until `turn` completes, it only watches the owner's heartbeats.
-    pub(crate) async fn stand_by_after(
+    /// As [`Claimed::stand_by_with`], for a LUN that may be one of several.
+    pub(super) async fn stand_by_as(
         &self,
-        turn: impl Future<Output = ()>,
+        role: &impl Role,
         timeout: Duration,
         mut report: impl FnMut(StandbyEvent),
     ) -> Result<u32, ClaimError> {
         let timeout = timeout.max(Self::STANDBY_TIMEOUT_MIN);
-        let mut turn = pin!(turn);
-        let mut watch = None;
-        while tokio::time::timeout(interval(watch.as_ref()), &mut turn).await.is_err() {
-            watch = self.sample(watch, timeout).await;
-        }
+        let mut watch = self.watch_until_turn(role, timeout).await;
         let (mut dead, mut reported, mut failures) = (None, None, 0);
         // Let another standby go first if it has already registered its key. Do so only once until the
         // reservation holder changes, because that standby may have died after registering.
@@ -121,7 +144,9 @@ impl Claimed {
                     Evidence::Cluster { reason: format!("no heartbeat for {timeout:?}") },
                 )
             });
-            let attempt = self.attempt(Attempt { departure, layout: None, defers, silence }).await;
+            let least_epoch = role.least_epoch().await;
+            let attempt =
+                self.attempt(Attempt { departure, layout: None, defers, silence, least_epoch }).await;
             let (holder, owner) = match attempt {
                 Err(ClaimError::Failed(Failure::Busy { holder })) => {
                     (holder, holder.filter(|&key| self.may_replace(key)))
@@ -147,7 +172,8 @@ impl Claimed {
             }
             match owner {
                 Some(owner) => {
-                    dead = Some(owner).zip(self.wait_for_heartbeat_loss(owner, watch.take(), timeout).await);
+                    let silence = self.wait_for_heartbeat_loss(role, owner, watch.take(), timeout).await;
+                    dead = Some(owner).zip(silence);
                 }
                 None => sleep(RETRY).await,
             }
@@ -158,6 +184,22 @@ impl Claimed {
         }
     }
 
+    /// Watches the owner's heartbeats until the LUN may be claimed, and returns what it has seen.
+    async fn watch_until_turn(&self, role: &impl Role, limit: Duration) -> Option<Watch> {
+        let mut turn = pin!(role.begins());
+        let mut watch = None;
+        while timeout(interval(watch.as_ref()), &mut turn).await.is_err() {
+            let Some(read) = self.poll().await else {
+                watch = None;
+                role.observed(false);
+                continue;
+            };
+            watch = sample(read, watch, limit);
+            role.observed(watch.as_ref().is_none_or(|watch| watch.is_dead || !self.may_replace(watch.owner)));
+        }
+        watch
+    }
+
     fn may_replace(&self, key: Key) -> bool {
         KeyFlags::of(key).heartbeat && ClaimKey::of(key).is_some_and(|claim| claim.cluster == self.cluster)
     }
@@ -166,6 +208,7 @@ impl Claimed {
     /// reservation, or if a poll fails, since the target may then have restarted.
     async fn wait_for_heartbeat_loss(
         &self,
+        role: &impl Role,
         owner: Key,
         mut watch: Option<Watch>,
         limit: Duration,
@@ -174,32 +217,13 @@ impl Claimed {
             sleep(interval(None)).await;
         }
         loop {
-            let current = self.sample(watch, limit).await.filter(|watch| watch.owner == owner)?;
-            if current.is_dead {
+            let current = sample(self.poll().await?, watch, limit).filter(|watch| watch.owner == owner)?;
+            if current.is_dead && role.may_fence() {
                 return Some(current.silence);
             }
             sleep(current.detector.interval()).await;
             watch = Some(current);
         }
-    }
-
-    /// Polls the reservation, and continues `watch` if the holder is the same. Returns `None` if the poll fails
-    /// or the LUN has no exclusive owner.
-    async fn sample(&self, watch: Option<Watch>, limit: Duration) -> Option<Watch> {
-        use ReservationType::{ExclusiveAccess, WriteExclusive};
-        let ReadReservation { generation, held } = self.poll().await?;
-        // Ignore other reservation types: exclusive claims never use them, so the holder is other software.
-        let owner = held.filter(|held| matches!(held.kind, ExclusiveAccess | WriteExclusive))?.key;
-        let silence = Silence { generation, since: Instant::now() };
-        let mut watch = watch.filter(|watch| watch.owner == owner).unwrap_or_else(|| {
-            let detector = FailureDetector::new(limit.saturating_add(random_delay(limit)));
-            Watch { owner, detector, silence, is_dead: false }
-        });
-        if watch.silence.generation != generation {
-            watch.silence = silence;
-        }
-        watch.is_dead = watch.detector.sample(generation, silence.since.into_std());
-        Some(watch)
     }
 
     /// If the LUN is unreserved or its owner has given it up, sleeps for random periods until one passes
@@ -223,6 +247,25 @@ impl Claimed {
     async fn poll(&self) -> Option<ReadReservation> {
         timeout(POLL_TIMEOUT, self.lun().run(&PersistentReadReservation)).await.ok()?.ok()
     }
+}
+
+/// Continues `watch` with the result of a poll, if the holder is the same. Returns `None` if the LUN has no
+/// exclusive owner.
+fn sample(read: ReadReservation, watch: Option<Watch>, limit: Duration) -> Option<Watch> {
+    use ReservationType::{ExclusiveAccess, WriteExclusive};
+    let ReadReservation { generation, held } = read;
+    // Ignore other reservation types: exclusive claims never use them, so the holder is other software.
+    let owner = held.filter(|held| matches!(held.kind, ExclusiveAccess | WriteExclusive))?.key;
+    let silence = Silence { generation, since: Instant::now() };
+    let mut watch = watch.filter(|watch| watch.owner == owner).unwrap_or_else(|| {
+        let detector = FailureDetector::new(limit.saturating_add(random_delay(limit)));
+        Watch { owner, detector, silence, is_dead: false }
+    });
+    if watch.silence.generation != generation {
+        watch.silence = silence;
+    }
+    watch.is_dead = watch.detector.sample(generation, silence.since.into_std());
+    Some(watch)
 }
 
 /// The pause before the next poll.

@@ -25,6 +25,7 @@ use crate::cluster::claim::{
     Registrations, Successor,
 };
 use crate::iscsi::engine::close_and_drain;
+use crate::limits::STANDARD_LEASE_TIMEOUT;
 
 type Reply<T> = oneshot::Sender<Result<T, ClaimError>>;
 
@@ -38,6 +39,8 @@ pub(super) struct Attempt {
     pub(super) defers: bool,
     /// What a standby has seen of the owner in `departure`.
     pub(super) silence: Option<Silence>,
+    /// See [`Machine::require_epoch`].
+    pub(super) least_epoch: u32,
 }
 
 /// A message from a handle to the task.
@@ -160,7 +163,7 @@ impl Task {
     ) {
         let mut device = self.lun.events();
         let renewal = self.options.lease_timeout.filter(|_| !self.options.heartbeat);
-        let watch = renewal.map_or(watch, |timeout| watch.min(timeout / 4));
+        let watch = renewal.map_or(watch, |timeout| watch.min(timeout.min(STANDARD_LEASE_TIMEOUT) / 4));
         let mut watch = interval(watch.max(Duration::from_millis(1)));
         watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -198,9 +201,16 @@ impl Task {
                     }
                     _ => {}
                 },
-                _ = watch.tick() => self.machine.watch(),
+                _ = watch.tick() => self.check_claim(),
             }
         }
+    }
+
+    fn check_claim(&mut self) {
+        if self.leases.predecessor_end() <= Instant::now() {
+            self.machine.predecessor_has_ended();
+        }
+        self.machine.watch();
     }
 
     fn start(&mut self, id: CommandId, command: Command) {
@@ -258,6 +268,9 @@ impl Task {
         match answer {
             Some(answer) => self.machine.answer(id, answer),
             None => self.content_replaced(),
+        }
+        if let Some(predecessor) = self.machine.predecessor() {
+            self.leases.learn(predecessor);
         }
         if std::mem::take(&mut self.renewed) {
             self.reconnected();
@@ -360,6 +373,7 @@ impl Task {
                     if attempt.defers {
                         self.machine.defer_to_contenders();
                     }
+                    self.machine.require_epoch(attempt.least_epoch);
                     self.steps.lock().clear();
                     self.leases.begin_attempt(attempt.silence);
                     // Accept I/O requests during the claim attempt, but keep them queued until the claim is
@@ -434,9 +448,25 @@ impl Task {
             self.leases.renew(self.began.1);
         }
         match event {
-            Event::Owned { .. } => self.leases.grant(),
+            Event::Owned { .. } => {
+                let has_record = self.metadata.location().has_record();
+                self.leases.grant(has_record && !self.machine.is_shared());
+                self.explain_long_wait();
+            }
             Event::Lost(_) | Event::Parked { .. } => self.leases.revoke(),
             _ => {}
+        }
+    }
+
+    /// Nothing in this node's own settings tells its user why it waits longer than they say.
+    fn explain_long_wait(&self) {
+        let Some(own) = self.options.lease_timeout else { return };
+        let wait = self.leases.predecessor_end().saturating_duration_since(Instant::now());
+        if wait > own.max(STANDARD_LEASE_TIMEOUT) {
+            let seconds = wait.as_secs_f64();
+            tracing::warn!(
+                "waiting {seconds:.1} s for the lease of the previous owner, whose timeout is longer"
+            );
         }
     }
 

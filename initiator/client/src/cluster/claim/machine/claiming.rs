@@ -150,8 +150,8 @@ impl Machine {
     fn replace_lost(&mut self) {
         let (kind, epoch) = match self.config.mode {
             Mode::Shared { incarnation } => (KeyKind::Shared, incarnation),
-            // Start with epoch 1. `choose_epoch` corrects it after reading the claim record.
-            Mode::Exclusive { .. } => (KeyKind::Exclusive, 1),
+            // Start with the lowest epoch. `choose_epoch` corrects it after reading the claim record.
+            Mode::Exclusive { .. } => (KeyKind::Exclusive, self.attempt.least_epoch.max(1)),
         };
         self.set_site(self.wanted_layout().first_site());
         let key = self.key_of(kind, epoch);
@@ -293,6 +293,7 @@ impl Machine {
                 None => Failure::Busy { holder: Some(key) },
             });
         }
+        self.attempt.holder = Some(key);
         self.attempt.displaces |= known.is_none_or(|known| known.kind != KeyKind::Parked);
         match known {
             Some(known) => self.register(if known.kind == KeyKind::Shared { 0 } else { known.epoch }),
@@ -309,6 +310,7 @@ impl Machine {
             return self.withdraw(Failure::Busy { holder: None });
         }
         self.attempt.taken = Some(Key(0));
+        self.attempt.holder = None;
         self.attempt.displaces |= !self.all_left(view);
         if held.admits_reads() {
             self.send(Step::ReadEpoch, Command::ReadRecord);
@@ -339,12 +341,12 @@ impl Machine {
         !directly || last.is_some_and(|last| parked == ClaimKey { kind: KeyKind::Parked, ..last })
     }
 
-    /// Registers this node's key. An exclusive claim's key gets the epoch after `last`, and a shared claim's
+    /// Registers this node's key. An exclusive claim's key gets an epoch after `last`, and a shared claim's
     /// key gets the node's incarnation.
     fn register(&mut self, last: u32) {
         let (kind, epoch) = match self.config.mode {
             Mode::Shared { incarnation } => (KeyKind::Shared, Some(incarnation)),
-            Mode::Exclusive { .. } => (KeyKind::Exclusive, last.checked_add(1)),
+            Mode::Exclusive { .. } => (KeyKind::Exclusive, self.epoch_after(last)),
         };
         let Some(epoch) = epoch else { return self.withdraw(Failure::NoEpochLeft) };
         let key = self.key_of(kind, epoch);
@@ -359,6 +361,11 @@ impl Machine {
         }
         (self.key, self.epoch) = (Some(key), epoch);
         self.send(Step::Register, Command::RegisterAndIgnore { key });
+    }
+
+    /// The epoch of a claim that follows the epoch `last`. `None` if there is none left.
+    fn epoch_after(&self, last: u32) -> Option<u32> {
+        Some(last.checked_add(1)?.max(self.attempt.least_epoch))
     }
 
     fn probe(&mut self) {
@@ -395,7 +402,10 @@ impl Machine {
             view.holder_key().filter(|&key| self.may_take(view, key) || self.has_other_type(view))
         {
             self.attempt.taken = Some(key);
-            self.attempt.displaces |= !self.is_parked(key) && Some(key) != self.key;
+            if Some(key) != self.key {
+                self.attempt.holder = Some(key);
+                self.attempt.displaces |= !self.is_parked(key);
+            }
             self.preempt(Step::Win, key);
         } else {
             self.withdraw(busy(view));
@@ -518,6 +528,7 @@ impl Machine {
             Err(error) => return self.withdraw(error.into()),
         };
         self.attempt.block = block;
+        self.learn_predecessor(last);
         self.adopt_site();
         let Some(own) = self.key else { return self.another_round() };
         // Recognise a claim record that this attempt wrote itself. Comparing with our current key is not
@@ -549,7 +560,8 @@ impl Machine {
 
     fn write_record(&mut self, epoch: u32) {
         let Some(key) = self.key else { return self.another_round() };
-        let new = ClaimRecord { key, epoch }.encode(self.config.block_len);
+        let new =
+            ClaimRecord { key, epoch }.encode_with_lease(self.config.block_len, self.timeout_to_record());
         let expected = self.attempt.block.clone();
         self.attempt.recorded = Some(key);
         self.send(Step::WriteRecord, Command::WriteRecord { expected, new });

@@ -42,6 +42,7 @@ mod failover;
 mod layout;
 mod leaving;
 mod permit;
+mod predecessor;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -56,6 +57,7 @@ pub use event::{Event, Failure, Loss};
 pub use layout::{Basis, DiskLayout, LastMib, RecordSite};
 pub use lunkeep_common::claim_format::{ClaimRecord, Layout, LayoutError, RecordError};
 pub use permit::{Permit, PermitGate};
+pub(crate) use predecessor::Predecessor;
 pub use state::{Config, Machine, Mode, Phase, Successor};
 pub use trigger::Trigger;
 pub(crate) use view::DEFAULT_CLUSTER;

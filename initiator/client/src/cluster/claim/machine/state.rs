@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::num::NonZeroU16;
+use std::time::Duration;
 
 use lunkeep_common::name::InitiatorPort;
 use lunkeep_common::scsi::Asc;
@@ -12,6 +13,7 @@ use super::event::{Event, Failure, Loss};
 use super::failover::Path;
 use super::layout::{DiskLayout, RecordSite};
 use super::permit::PermitGate;
+use super::predecessor::Predecessor;
 use super::trigger::Trigger;
 use super::view::{Registrations, View};
 use crate::cluster::keys::{ClaimKey, EvictionProof, KeyFlags, KeyKind, NodeId, Peers, same_claim};
@@ -115,6 +117,7 @@ pub(super) enum Step {
     WithdrawLook,
     Withdraw,
     Watch,
+    RestateLease,
     VerifyReady,
     VerifyLook,
     Fence,
@@ -144,6 +147,12 @@ pub(super) struct Attempt {
     pub(super) inherited: Option<Key>,
     /// See [`Machine::displaces`]. It stays set through retries, since a lost PREEMPT may have succeeded.
     pub(super) displaces: bool,
+    /// The key of the sole holder from which the LUN is taken.
+    pub(super) holder: Option<Key>,
+    /// See [`Machine::predecessor`].
+    pub(super) predecessor: Option<Predecessor>,
+    /// See [`Machine::require_epoch`].
+    pub(super) least_epoch: u32,
     /// The LUN had no reservation when it was last inspected.
     pub(super) was_unreserved: bool,
     /// The last read of the registrations showed our key.
@@ -201,6 +210,8 @@ pub struct Machine {
     pub(super) site: RecordSite,
     /// The flag bits encoded in this node's reservation key.
     pub(super) flags: KeyFlags,
+    /// See [`Machine::with_lease_timeout`].
+    pub(super) lease_timeout: Option<Duration>,
     /// The target has passed the capability checks.
     pub(super) fit: bool,
     pub(super) drained: bool,
@@ -235,6 +246,7 @@ impl Machine {
             layout: None,
             site: DiskLayout::LastMib.first_site(),
             flags: KeyFlags::default(),
+            lease_timeout: None,
             fit: false,
             drained: false,
             successor: None,
@@ -357,6 +369,11 @@ impl Machine {
     /// [`Failure::LostRace`](super::Failure::LostRace).
     pub(crate) const fn defer_to_contenders(&mut self) {
         self.attempt.defers = true;
+    }
+
+    /// Gives the exclusive claim attempt just started at least this epoch.
+    pub(crate) const fn require_epoch(&mut self, least: u32) {
+        self.attempt.least_epoch = least;
     }
 
     fn begin(&mut self, proof: Option<Key>, directly: bool) -> Result<(), Phase> {
@@ -564,6 +581,13 @@ impl Machine {
                 } else {
                     self.lose_to(&view);
                 }
+            }
+            (Step::RestateLease, answer) => {
+                // A miscompare means that an earlier try has succeeded without an answer.
+                if matches!(answer, Answer::Good | Answer::Miscompare) {
+                    self.attempt.predecessor = None;
+                }
+                self.send(Step::Watch, Command::ReadFullStatus);
             }
             (Step::VerifyReady, _) => self.send(Step::VerifyLook, Command::ReadFullStatus),
             (Step::VerifyLook, Answer::Status(status)) => {

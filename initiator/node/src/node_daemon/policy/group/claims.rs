@@ -1,13 +1,14 @@
 //! Whether this node may claim the LUNs of a group, and from whom.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use lunkeep_common::scsi::persistent::Key;
 
 use super::Group;
-use crate::cluster::keys::NodeId;
+use crate::cluster::keys::{ClaimKey, NodeId};
 use crate::limits::FENCE_SLACK;
-use crate::node_daemon::policy::{Held, Moment, Placement, Situation, Standing};
+use crate::node_daemon::policy::{ClaimRequest, Held, Moment, Placement, Situation, Standing};
 use crate::node_daemon::settings::Isolated;
 
 impl Group {
@@ -35,11 +36,32 @@ impl Group {
             Some(held) if self.is_free(now, held, situation) => Some(Some(Key(held.key))),
             _ if now < self.claim_at => None,
             // If the previous owner has left the cluster, preempt its last known reservation key right away,
-            // without first trying a plain claim.
+            // without first trying a plain claim. It reported that key as a member, so even if it is an outsider
+            // by now, the key belongs to a daemon that had this node's configuration.
             _ => {
                 let gone = self.last.is_some_and(|last| !situation.members.contains_key(&last));
                 Some(self.seen.filter(|_| gone))
             }
+        }
+    }
+
+    /// The attempt that [`Action::Claim`](super::Action::Claim) asks for. `situation` is that of the last `plan`.
+    pub fn claim_request(&self, over: Option<Key>, situation: &Situation) -> ClaimRequest {
+        // Any other key on a later LUN fails the attempt, and `is_free` then decides as for the first LUN.
+        let mut replaceable: BTreeSet<NodeId> = situation.members.keys().copied().collect();
+        replaceable.extend(over.and_then(ClaimKey::of).map(|claim| claim.node));
+        for &node in self.absent.keys() {
+            if self.may_replace(self.planned, node, situation) && !self.is_silent_outsider(node, situation) {
+                replaceable.insert(node);
+            }
+        }
+        let last = situation.wishes.last_claim(&self.spec.name).max(self.observed_claim);
+        ClaimRequest {
+            cluster: self.cluster,
+            is_shared: self.spec.is_shared(),
+            over,
+            replaceable,
+            least_epoch: last.map_or(0, |last| last.epoch.saturating_add(1)),
         }
     }
 
@@ -77,8 +99,15 @@ impl Group {
             Some(report) => {
                 report.groups.get(&self.spec.name).is_some_and(|share| share.disowns == Some(held))
             }
-            None => self.is_gone(now, known.node, situation) && !self.has_own_quorum(known.node),
+            None => {
+                self.may_replace(now, known.node, situation)
+                    && self.outsider_behind(known, situation).is_none()
+            }
         }
+    }
+
+    fn may_replace(&self, now: Moment, absent: NodeId, situation: &Situation) -> bool {
+        self.is_gone(now, absent, situation) && !self.has_own_quorum(absent)
     }
 
     /// Whether `node`, which holds the LUN, took it while this node had quorum without it. Two sides with

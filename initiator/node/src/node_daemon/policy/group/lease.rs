@@ -7,7 +7,8 @@
 //!
 //! Both kinds of renewal precede the successor's claim. The target confirms no check that is sent after it,
 //! and the old node's view expires before the others form one without it (docs/internals/membership.md).
-//! A *later* view proves nothing, so after a gap in quorum the target must confirm the claim first.
+//! A *later* view proves nothing, so after a gap in quorum the target must confirm the claim first. Nor does a view
+//! beside which another configuration can have one (`outsiders`).
 //!
 //! Shared groups have no single owner, and no lease.
 
@@ -57,6 +58,8 @@ pub(super) struct LeaseState {
     has_rivals: bool,
     /// The time and the epoch of this node's claim, if an absent node's lease may have outlasted it.
     fenced: Option<(Moment, u32)>,
+    /// The length of the fenced node's lease, if it is longer than this node's.
+    longer_duration: Option<Duration>,
     /// The latest claim that was seen online. All earlier leases had expired by then.
     settled: Option<(NodeId, u32)>,
     /// The epoch of a claim whose resources have ended, as have those of all earlier claims.
@@ -87,11 +90,14 @@ impl LeaseState {
 
     /// When the predecessor's resources of this kind can no longer be active.
     fn clear_at(&self, kind: OnExpiry) -> Moment {
+        let duration = self.longer_duration.unwrap_or(self.duration);
+        // Whatever the timers, `keepalive` is less than twice the lease.
+        let keepalive = self.longer_duration.map_or(self.keepalive, |duration| duration * 2);
         match (self.fenced, kind) {
             (None, _) | (_, OnExpiry::Continue) => Moment::ZERO,
             // The margin covers clock drift, and the time that suspending takes.
-            (Some((at, _)), OnExpiry::Suspend) => at + self.duration + self.duration / 5,
-            (Some((at, _)), OnExpiry::Stop) => at + self.keepalive + FENCE_SLACK,
+            (Some((at, _)), OnExpiry::Suspend) => at + duration + duration / 5,
+            (Some((at, _)), OnExpiry::Stop) => at + keepalive + FENCE_SLACK,
         }
     }
 }
@@ -168,6 +174,16 @@ impl Group {
     pub(super) fn request_lease(&mut self, now: Moment) {
         self.lease.asked = now;
         self.lease.has_rivals = !self.absent.is_empty();
+        self.lease.longer_duration = None;
+    }
+
+    /// Records the length of the lease that the claim has cut off, as the LUN's claim record states it. A node
+    /// with other timers has another one. Call it before [`Group::claimed`].
+    pub fn fenced_lease(&mut self, duration: Duration) {
+        if duration > self.lease.duration {
+            self.lease.longer_duration = Some(duration);
+            self.lease.has_rivals = true;
+        }
     }
 
     /// Begins the lease of a new claim. The grant may be old news after a stall, so it counts from the request.
@@ -182,8 +198,9 @@ impl Group {
     pub(super) fn observe_lease(&mut self, now: Moment, situation: &Situation) {
         let others = self.others(situation);
         let is_rival = |share: &Share| share.phase == Phase::Claiming || share.epoch > self.epoch;
+        let is_opposed = others.iter().any(|(_, share)| is_rival(share)) || self.may_share_quorum(situation);
         let lease = &mut self.lease;
-        if others.iter().any(|(_, share)| is_rival(share)) {
+        if is_opposed {
             lease.unopposed = None;
         } else if situation.quorate && situation.complete {
             // A gap this short cannot hide a view without this node whose new owner has left again.

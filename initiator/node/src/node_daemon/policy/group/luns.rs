@@ -2,10 +2,10 @@
 
 use lunkeep_common::scsi::persistent::Key;
 
-use super::{Group, Refusal, Stage};
+use super::{Group, Stage};
 use crate::cluster::keys::NodeId;
 use crate::limits::{CLAIM_PAUSE, STRANGER_PAUSE};
-use crate::node_daemon::policy::{EventKind, Moment, Verdict};
+use crate::node_daemon::policy::{EventKind, Moment, Refusal, Verdict};
 use crate::node_daemon::settings::LunSettings;
 
 /// Introduces the command that takes a LUN from a foreign holder.
@@ -21,8 +21,8 @@ impl Group {
         self.no_path = path.err();
     }
 
-    /// Records that the LUNs have been claimed. `epoch` is the epoch of the claim on the first LUN.
-    /// `is_member` is true if this node had quorum after it had claimed the LUNs.
+    /// Records that the LUNs have been claimed with `epoch`. `is_member` is true if this node had quorum after it
+    /// had claimed them.
     ///
     /// If `is_member` is false, a shared group is released at once. The other nodes may already have fenced
     /// this node, and they do so only once, so its newly registered reservation key would never be removed.
@@ -34,6 +34,7 @@ impl Group {
             (self.confirmed, self.suspended, self.path) = (now, false, true);
             self.failures_at_confirmation = self.failures.clone();
             self.seen = None;
+            self.outsiders.refused_by = None;
             self.lost_after = None;
             self.trouble = None;
             let from =
@@ -61,6 +62,7 @@ impl Group {
             Refusal::Held(held) => match held.claim().filter(|known| known.cluster == self.cluster) {
                 Some(known) => {
                     self.wants = Some(*held);
+                    self.outsiders.refused_by = Some(known);
                     if self.has_own_quorum(known.node) {
                         self.trouble = Some(format!(
                             "{} took the LUN with a quorum of its own; give all nodes the same file, or run \

@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `plan` | reactions to the nodes' reports |
 //! | `claims` | whether this node may claim the LUNs, and from whom |
+//! | `outsiders` | absent nodes that this node's quorum says nothing about |
 //! | `luns` | events of the LUNs |
 //! | `processes` | events of the resources |
 //! | `cleanup` | probes at start-up, failed stops and blocks |
@@ -22,6 +23,7 @@ mod claims;
 mod cleanup;
 mod lease;
 mod luns;
+mod outsiders;
 mod plan;
 mod processes;
 mod reload;
@@ -38,10 +40,11 @@ pub(crate) use self::cleanup::can_block;
 pub use self::cleanup::{Cleaned, CleanupRequest, Consequence};
 pub use self::lease::Lease;
 use self::lease::LeaseState;
+use self::outsiders::Outsiders;
 use self::reload::Pending;
 use super::Moment;
 use super::action::Action;
-use super::desired_state::Place;
+use super::desired_state::{LastClaim, Place};
 use super::detour::RedirectState;
 use super::failures::Failures;
 use super::names::Names;
@@ -50,25 +53,6 @@ use super::report::{Eligibility, Held, PAUSED, Phase, Share};
 use super::resources::{Gate, ResourceState, Resources};
 use crate::cluster::keys::NodeId;
 use crate::node_daemon::settings::{ClusterSettings, GroupSettings, LunSettings};
-
-/// Why the LUNs were not claimed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    /// One of the LUNs is reserved under another reservation key.
-    Held(Held),
-    /// One of the LUNs is held by another cluster that uses the same tag (reservation key prefix).
-    Namesake(String),
-    /// The target has lost the reservations of one of the LUNs.
-    Forgotten,
-    /// Another node won the race for the claim.
-    Raced,
-    /// There is no session. `Group::path` reports when there is one again.
-    Unreachable(String),
-    /// The target returned an error; its storage may have stalled.
-    Failed(String),
-    /// The LUN cannot be claimed at all: the target lacks a required feature, or the LUN holds foreign data.
-    Unfit(String),
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -98,6 +82,9 @@ pub struct Group {
     self_fence: Duration,
     join_wait: Duration,
     lease: LeaseState,
+    outsiders: Outsiders,
+    /// The latest claim of another node that this one has learnt of. See [`Group::publish_claim`].
+    observed_claim: Option<LastClaim>,
     first_planned_at: Option<Moment>,
     stage: Stage,
     epoch: Option<u32>,
@@ -175,6 +162,8 @@ impl Group {
             self_fence: cluster.self_fence,
             join_wait: cluster.join_wait,
             lease: LeaseState::new(cluster),
+            outsiders: Outsiders::new(cluster),
+            observed_claim: None,
             first_planned_at: None,
             stage: Stage::Away,
             epoch: None,
@@ -240,6 +229,7 @@ impl Group {
             self.leftovers.cleaning.then(|| "looking for resources that are still active".to_owned());
         let no_path = self.no_path.as_ref().filter(|_| self.is_away());
         let conflict = self.conflict.as_ref().filter(|_| !phase.holds());
+        let outsider = self.outsider_trouble();
         let retiring = self.is_retiring().then(|| reload::RETIRING.to_owned());
         Share {
             luns: self.luns.clone(),
@@ -257,6 +247,7 @@ impl Group {
                 .or(paused.as_ref())
                 .or(retiring.as_ref())
                 .or(conflict)
+                .or(outsider.as_ref())
                 .or(cleaning.as_ref())
                 .or(no_path)
                 .or(self.trouble.as_ref())

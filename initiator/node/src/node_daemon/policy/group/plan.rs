@@ -17,6 +17,7 @@ impl Group {
         self.adopt_settings();
         self.conflict = self.find_conflict(situation);
         self.observe(now, situation);
+        self.observe_outsiders(situation);
         self.observe_lease(now, situation);
         self.fence(situation);
         let has_leftovers = self.plan_cleanup(now);
@@ -88,8 +89,10 @@ impl Group {
         self.observe_blocks(wishes);
         self.answer(situation);
         let held = self.others(situation).into_iter().filter(|(_, share)| share.phase.holds());
-        let seen = held.filter_map(|(node, share)| Some((node, share.epoch?))).next_back();
-        if let Some((node, epoch)) = seen.filter(|_| !self.spec.is_shared()) {
+        let seen = held.filter_map(|(node, share)| Some((node, share.epoch?, &share.luns))).next_back();
+        if let Some((node, epoch, luns)) = seen.filter(|_| !self.spec.is_shared()) {
+            self.observe_claim(epoch, node, luns);
+            self.outsiders.refused_by = None;
             // Another node now holds the group, so stop asking the previous holder for permission to preempt
             // its claim.
             self.wants = None;

@@ -63,10 +63,18 @@ impl Group {
 
     /// Why this node must not claim the group, if another configuration contradicts its own.
     pub(super) fn find_conflict(&self, situation: &Situation) -> Option<String> {
+        if let Some(node) = self.holder_of_other_luns(situation) {
+            let name = self.names.node(node);
+            let advice = self.unblock_advice(node);
+            return Some(format!(
+                "{name} has other LUNs for {}, and may still run it; {advice}",
+                self.spec.name
+            ));
+        }
         let members = situation.members.iter().map(|entry| (entry, true));
         let departed = situation.departed.iter().map(|entry| (entry, false));
         members.chain(departed).find_map(|((node, report), is_member)| {
-            let cause = self.contradiction(*node, report, is_member)?;
+            let cause = self.contradiction(*node, report, is_member, situation)?;
             let remedy = if is_member {
                 "give all nodes the same file, and run `cluster reload` on each"
             } else {
@@ -76,12 +84,27 @@ impl Group {
         })
     }
 
-    fn contradiction(&self, node: NodeId, report: &Report, is_member: bool) -> Option<String> {
+    /// The absent node that made the last claim, if a claim of this node's LUNs would not fence it.
+    fn holder_of_other_luns(&self, situation: &Situation) -> Option<NodeId> {
+        let last = situation.wishes.last_claim(&self.spec.name)?;
+        let holder = last.holder()?;
+        (!situation.members.contains_key(&holder) && !self.luns.contains(&last.lun)).then_some(holder)
+    }
+
+    fn contradiction(
+        &self,
+        node: NodeId,
+        report: &Report,
+        is_member: bool,
+        situation: &Situation,
+    ) -> Option<String> {
         let name = &self.spec.name;
         if let Some(share) = report.groups.get(name).filter(|_| node != self.me) {
             let differs = share.luns.iter().zip(&self.luns).any(|(theirs, ours)| theirs != ours);
             // An absent node may have started the group since its last report, and no claim here fences it.
-            if differs && (is_member || !report.stays_away(name)) {
+            let last = situation.wishes.last_claim(name);
+            let is_declared_off = last.is_some_and(|last| last.has_ended && Some(last.epoch) == share.epoch);
+            if differs && (is_member || !(report.stays_away(name) || is_declared_off)) {
                 return Some(format!("has other LUNs for {name}"));
             }
         }

@@ -1,0 +1,58 @@
+//! Remembers the latest claim of each group. The LUNs do that too, but a group's LUNs can be exchanged.
+
+use serde::{Deserialize, Serialize};
+
+use super::DesiredState;
+use crate::cluster::keys::NodeId;
+
+/// A claim of an exclusive group. Of two entries the greater one wins, so an epoch never goes back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct LastClaim {
+    #[serde(rename = "e")]
+    pub(crate) epoch: u32,
+    /// The node no longer runs the group, by its own account or an operator's.
+    #[serde(rename = "x", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_ended: bool,
+    #[serde(rename = "n")]
+    node: u16,
+    /// The checksum of the claim's first LUN. Whoever claims that LUN fences the node.
+    #[serde(rename = "l")]
+    pub(crate) lun: u32,
+}
+
+impl LastClaim {
+    pub(crate) const fn new(epoch: u32, node: NodeId, lun: u32) -> Self {
+        Self { epoch, has_ended: false, node: node.number(), lun }
+    }
+
+    /// The node that may still run the group under this claim.
+    pub(crate) fn holder(self) -> Option<NodeId> {
+        if self.has_ended { None } else { NodeId::new(self.node) }
+    }
+}
+
+impl DesiredState {
+    pub(crate) fn last_claim(&self, group: &str) -> Option<LastClaim> {
+        self.claims.get(group).copied()
+    }
+
+    /// Records `claim` if its epoch is higher than the last one's, and returns whether it is.
+    pub(crate) fn note_claim(&mut self, group: &str, claim: LastClaim) -> bool {
+        let is_later = self.last_claim(group).is_none_or(|last| last.epoch < claim.epoch);
+        if is_later {
+            self.claims.insert(group.to_owned(), claim);
+        }
+        is_later
+    }
+
+    /// Records that `node` no longer runs the group. Returns whether the last claim was that node's, and open.
+    pub fn end_claim(&mut self, group: &str, node: NodeId) -> bool {
+        match self.claims.get_mut(group) {
+            Some(claim) if claim.holder() == Some(node) => {
+                claim.has_ended = true;
+                true
+            }
+            _ => false,
+        }
+    }
+}
