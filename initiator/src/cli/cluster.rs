@@ -104,14 +104,14 @@ enum Command {
         /// Node name.
         node: String,
     },
-    /// Let a group start although one of its resources could not be stopped on a node.
+    /// Let a group start although it may still be active on a node.
     ///
-    /// First make sure that the resource is not active there, for example by powering the node off. Otherwise it
-    /// will be active on two nodes.
+    /// Use this after a failed stop, or for a silent node that has another file. First make sure that no resource is
+    /// active there, for example by powering the node off. Otherwise it will be active on two nodes.
     Unblock {
         /// Group name.
         group: String,
-        /// The node on which the resource could not be stopped.
+        /// Node name, or the ID of a node that is no longer in the file.
         node: String,
     },
 }

@@ -29,10 +29,13 @@ fn is_suspended_without_c(c_has_run_another_file: bool) -> bool {
     if c_has_run_another_file {
         trio.edit("c", OTHER_TIMERS.0, OTHER_TIMERS.1);
         trio.boot("c");
-        trio.wait_for("a hears c", |trio| trio.status("a").unwrap().nodes[2].state == "excluded");
+        trio.wait_for("a hears c", |trio| trio.status("a").unwrap().nodes[2].is_excluded());
         stop(&mut trio, "c");
     }
-    trio.wait_for("c is absent", |trio| trio.status("a").unwrap().nodes[2].state == "absent");
+    trio.wait_for("c is absent", |trio| {
+        let c = &trio.status("a").unwrap().nodes[2];
+        c.state == "absent" && !c.is_excluded()
+    });
     // The lease has run out by the time that the session is given up.
     cut_path(&trio, "a");
     assert!(trio.status("a").unwrap().quorate && is_alive(program), "{}", trio.diagnostics());

@@ -110,9 +110,10 @@ fn commands_are_refused_without_quorum() {
     assert!(refusal.contains("no quorum"), "{refusal}");
     // The refused command must not be stored, or it could later override a command that the majority accepted
     // in the meantime.
-    assert!(!state.join(FILE).exists());
     node.signal(Signal::TERM);
     assert!(node.wait(TIMEOUT).unwrap().success(), "{node}");
+    let stored: DesiredState = serde_json::from_slice(&std::fs::read(state.join(FILE)).unwrap()).unwrap();
+    assert!(!stored.drained(NodeId::new(2).unwrap()));
 }
 
 #[track_caller]

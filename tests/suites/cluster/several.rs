@@ -68,12 +68,7 @@ fn hold_up_second_lun(trio: &ThreeNodes, node: &str) {
 
 fn is_held_up(trio: &ThreeNodes) -> bool {
     let list = PROGRAMS.ctl(&trio.target, &["fault", "list"]);
-    let fault = &list["faults"][0];
-    let is_met = fault["met"].as_u64().unwrap() > 0;
-    if is_met {
-        PROGRAMS.ctl(&trio.target, &["fault", "remove", &fault["id"].to_string()]);
-    }
-    is_met
+    list["faults"].as_array().unwrap().iter().all(|fault| fault["met"] != 0)
 }
 
 fn check_owner_is_kept(trio: &ThreeNodes, start: &ResourceStart) {

@@ -308,7 +308,7 @@ fn add_nodes_around_a_partition(seed: u64, without: Without) -> Findings {
     if is_heard_first {
         world.run(Duration::from_secs(5));
     }
-    for &id in unchanged {
+    for &id in changed {
         world.set_partition(id, 1);
     }
     world.failed_paths.insert((unchanged[0], 0));

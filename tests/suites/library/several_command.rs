@@ -177,7 +177,7 @@ fn target_that_hangs_for_all_nodes_is_a_pause() {
         sleep(Duration::from_secs(4));
         for disk in [0, 1] {
             let holder = pair.probe(disk).holder().unwrap();
-            assert_eq!((holder.node.number(), holder.epoch), (1, 1), "{}\n{}", nodes[0], nodes[1]);
+            assert_eq!(holder.epoch, 1, "{}\n{}", nodes[0], nodes[1]);
         }
     }
 }

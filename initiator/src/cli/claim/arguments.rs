@@ -80,8 +80,8 @@ pub(in super::super) struct Arguments {
     pub(super) standby: bool,
     /// With --standby: seconds without a heartbeat before the takeover, 0.25 or more [default: 2].
     ///
-    /// COMMAND is suspended after nine tenths of this time, so give all nodes the same value. With --force:
-    /// the value that the owner uses.
+    /// COMMAND is suspended after nine tenths of this time. A successor waits for the longer of its own value and
+    /// the owner's, also with --force.
     #[arg(long, value_name = "SECONDS", requires = "takeover", value_parser = standby_timeout)]
     #[arg(help_heading = "Failover")]
     standby_timeout: Option<Duration>,

@@ -13,8 +13,8 @@ use crate::cluster::claim::driver::Claimed;
 pub(super) struct SupervisionArguments {
     #[command(flatten)]
     pub(super) job: JobArguments,
-    /// With --standby: when the lease runs out, kill COMMAND instead of suspending it. SECONDS is the shortest
-    /// --standby-timeout of the other nodes [default: this node's --standby-timeout].
+    /// With --standby: when the lease runs out, kill COMMAND instead of suspending it. SECONDS sets the
+    /// length of the lease apart from the time before a takeover [default: --standby-timeout].
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, value_parser = standby_timeout)]
     #[arg(requires_all = ["standby", "command"], conflicts_with_all = ["early", "wait", "force", "allow_overlap"])]
     #[arg(help_heading = "Failover", hide_short_help = true)]

@@ -165,7 +165,7 @@ pub(crate) struct Group {
 
 /// `[[group.lun]]`
 ///
-/// A group needs at least one LUN. The node that claims the first owns the group and claims the rest.
+/// A group needs at least one LUN. A node claims all of them or none, in the order in which they are listed.
 /// Resources reach LUNs only through `device` or NBD.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
