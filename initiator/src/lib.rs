@@ -66,7 +66,7 @@ pub use bytes::Bytes;
 pub use cluster::claim::{DiskLayout, Lease};
 #[doc(inline)]
 pub use lunkeep_initiator_client::api::{
-    Claim, Disk, Error, ErrorKind, Mode, Options, Owner, Standby, Status,
+    Claim, Disk, Error, ErrorKind, Mode, Options, Owner, Standby, Status, Successor,
 };
 #[cfg(feature = "nbd")]
 #[doc(inline)]

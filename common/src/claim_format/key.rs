@@ -5,12 +5,13 @@
 //! | 63 to 48 | cluster, not zero |
 //! | 47 to 36 | node |
 //! | 35, 34 | [`KeyFlags`] |
-//! | 33, 32 | [`KeyKind`]; a probe has bits 35 to 32 set |
+//! | 33, 32 | [`KeyKind`]; a probe has bits 35 to 32 set, and a handed key is a parked one with bit 35 |
 //! | 31 to 0 | epoch, or for a shared claim the node's incarnation |
 
 use std::fmt;
 use std::num::NonZeroU16;
 
+use super::Announcement;
 use crate::name::IscsiName;
 use crate::scsi::persistent::Key;
 
@@ -61,8 +62,11 @@ pub enum KeyKind {
     Parked = 2,
     /// A shared claim.
     Shared = 3,
-    /// A reservation key that is never registered. It is sent only to test how a target handles an
-    /// unregistered key.
+    /// The last owner has completed and flushed its writes, and has left the LUN to the node in this key. The key
+    /// has the heartbeat flag, so standbys take the LUN if that node does not.
+    Handed = 10,
+    /// A key that gives no right to the LUN: an [`Announcement`], or a key that is never registered and only tests
+    /// how a target handles that.
     Probe = 15,
 }
 
@@ -74,7 +78,7 @@ pub struct KeyFlags {
     /// The whole LUN is available for user data. If false, the last MiB is reserved for claim metadata.
     pub whole_disk: bool,
     /// The owner sends heartbeats, so a standby may take over when they stop. Only for
-    /// [`KeyKind::Exclusive`].
+    /// [`KeyKind::Exclusive`], and always set for [`KeyKind::Handed`].
     pub heartbeat: bool,
 }
 
@@ -142,6 +146,7 @@ impl ClaimKey {
                 1 | 5 | 9 | 13 => KeyKind::Exclusive,
                 2 | 6 => KeyKind::Parked,
                 3 | 7 => KeyKind::Shared,
+                10 | 14 => KeyKind::Handed,
                 15 => KeyKind::Probe,
                 _ => return None,
             },
@@ -173,6 +178,10 @@ impl fmt::Display for ClaimKey {
             KeyKind::Exclusive => write!(f, "node {node}, epoch {epoch}"),
             KeyKind::Parked => write!(f, "parked by node {node} after epoch {epoch}"),
             KeyKind::Shared => write!(f, "node {node}, incarnation {epoch}"),
+            KeyKind::Handed => write!(f, "handed to node {node} after epoch {epoch}"),
+            KeyKind::Probe if Announcement::of_claim(*self).is_some() => {
+                write!(f, "node {node}, waiting for a handover")
+            }
             KeyKind::Probe => write!(f, "probe of node {node}"),
         }
     }
@@ -208,6 +217,19 @@ mod tests {
             assert_eq!(flagged, Key(0x0001_0020_0000_0003 | bits << 32));
             assert_eq!((ClaimKey::of(flagged), KeyFlags::of(flagged)), (Some(key(kind)), flags));
             assert_eq!(KeyFlags::of(key(kind).key()), KeyFlags::default());
+        }
+    }
+
+    #[test]
+    fn handed_key_always_lets_standbys_take_over() {
+        let handed = ClaimKey { cluster: NonZeroU16::MIN, node: NodeId(2), kind: KeyKind::Handed, epoch: 3 };
+        for (whole_disk, bits) in [(false, 10), (true, 14)] {
+            let key = handed.key_with(KeyFlags::new(whole_disk, false));
+            assert_eq!(key, Key(0x0001_0020_0000_0003 | bits << 32));
+            assert_eq!(
+                (ClaimKey::of(key), KeyFlags::of(key)),
+                (Some(handed), KeyFlags::new(whole_disk, true))
+            );
         }
     }
 

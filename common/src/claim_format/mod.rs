@@ -1,11 +1,13 @@
 //! The data formats with which a node claims ownership of a LUN: reservation keys, the on-disk claim record
 //! and its location, and the VPD page in which a target announces support for claims.
 
+mod announcement;
 mod key;
 mod layout;
 mod record;
 mod support;
 
+pub use announcement::Announcement;
 pub use key::{ClaimKey, KeyFlags, KeyKind, NodeId, named, who};
 pub use layout::{Layout, LayoutError};
 pub use record::{ClaimRecord, RecordError};

@@ -72,9 +72,6 @@ pub(super) struct Limits {
     pub(super) stall: Option<Duration>,
     /// COMMAND runs only while all of these leases are valid.
     pub(super) leases: Vec<watch::Receiver<claim::Lease>>,
-    /// COMMAND starts before the claims are granted. Until then, each keepalive lets it run for this long,
-    /// because this process may hang between a grant and passing its lease on.
-    pub(super) early: Option<Duration>,
     /// Kill COMMAND instead of suspending it.
     pub(super) self_fence: bool,
 }
@@ -99,7 +96,7 @@ impl Limits {
     async fn valid(&mut self) -> Result<(), Failure> {
         let patience = self.stall.unwrap_or(Duration::MAX);
         let renewed = async {
-            while self.early.is_none() && !self.earliest().is_valid() {
+            while !self.earliest().is_valid() {
                 if self.earliest() == claim::Lease::None {
                     return Err(lost_before_start());
                 }
@@ -115,13 +112,8 @@ impl Limits {
         // Read this clock first, so that a pause of this process can only shorten the lease.
         let now = now();
         let suspend_at = match self.earliest() {
-            claim::Lease::None => {
-                self.early.map_or(suspend_at, |time| now.saturating_add(time.max(2 * RENEWAL)))
-            }
-            lease => {
-                self.early = None;
-                now.saturating_add(lease.remaining())
-            }
+            claim::Lease::None => suspend_at,
+            lease => now.saturating_add(lease.remaining()),
         };
         // Add one keepalive interval (`RENEWAL`), because `stall` counts from the start of a hang, which may
         // be just before the next keepalive.
@@ -314,6 +306,14 @@ impl Job {
         let lease = self.limits.deadlines(self.suspend_at, self.grace);
         self.suspend_at = lease.suspend_at;
         self.command.iter().for_each(|command| command.request(Request::Renew(lease)));
+    }
+
+    /// After a handover: lets COMMAND run without a lease for its grace period, in which it may exit by itself.
+    /// Returns whether it has.
+    pub(super) async fn linger(&mut self, signals: &mut Signals) -> bool {
+        self.limits.leases.clear();
+        self.renew();
+        matches!(timeout(self.grace, self.wait(signals)).await, Ok(Outcome::Finished))
     }
 
     /// After a loss: COMMAND is never resumed, and is killed when its lease ends.

@@ -4,13 +4,14 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lunkeep_common::name::{InitiatorPort, Isid};
+use lunkeep_common::name::Isid;
 use lunkeep_common::scsi::Lun as LunNumber;
-use lunkeep_common::scsi::persistent::{Key, TransportId};
+use lunkeep_common::scsi::persistent::Key;
 use lunkeep_initiator::block::{BlockDevice, Cause, Io, IoError, LunConfig};
+use lunkeep_initiator::cluster::claim::driver::ClaimSet;
 use lunkeep_initiator::cluster::claim::{
     ClaimError, ClaimKey, Claimed, ClaimedConfig, Event, EvictionProof, Evidence, Failure, KeyKind, Layout,
-    Loss, Mode, NodeId, Phase, Successor,
+    Loss, Mode, NodeId, Phase,
 };
 use lunkeep_initiator::cluster::lock::Bucket;
 use lunkeep_initiator::iscsi::engine::{Config, Identity, Initiator};
@@ -196,26 +197,16 @@ fn handover_completes_pending_writes() {
     with_target(async |place, target| {
         let (first, second) = (open(&place, 1, EXCLUSIVE).await, open(&place, 2, EXCLUSIVE).await);
         first.acquire().await.unwrap();
-        let Identity { name, isid } = identity(&place, 2);
-        let port = InitiatorPort { name, isid };
-        let successor = Successor {
-            node: NodeId::new(2).unwrap(),
-            port: TransportId::Port(port),
-            relative_target_port: 1,
-        };
+        let succession = ClaimSet::new(vec![second.clone()]).announce().await.unwrap();
         let writes: Vec<_> = (0..100).map(|block| first.submit(write(block, 9))).collect();
-        first.hand_over(successor).await.unwrap();
+        first.hand_over(NodeId::new(2).unwrap()).await.unwrap();
         // Writes submitted before the handover all succeed.
         for write in writes {
             write.await.unwrap();
         }
         let held = second.look().await.unwrap().holder_key().and_then(ClaimKey::of).unwrap();
-        assert_eq!(
-            (held.kind, held.node.number()),
-            (KeyKind::Parked, 2),
-            "REGISTER AND MOVE names the next owner"
-        );
-        assert_eq!(second.acquire().await.unwrap(), 2);
+        assert_eq!((held.kind, held.node.number()), (KeyKind::Handed, 2));
+        assert_eq!(succession.complete(TIMEOUT).await.unwrap(), 2);
         assert_eq!(first_byte(&second, 99).await, 9);
         drop((first, second));
         target.stop();

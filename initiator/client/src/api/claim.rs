@@ -14,8 +14,8 @@ use super::disk::Backend;
 use super::open_set::OpenSet;
 use super::{Disk, Error, ErrorKind, Options, Owner, Status};
 use crate::block::{Answer, BlockDevice as _, Cause, Io, IoError, Outcome};
-use crate::cluster::claim::driver::{ClaimError, Claimed};
-use crate::cluster::claim::{Event, Lease, Phase};
+use crate::cluster::claim::driver::{ClaimError, Claimed, Successors};
+use crate::cluster::claim::{Event, Lease, NodeId, Phase};
 use crate::cluster::keys::same_claim;
 
 /// One or more LUNs that this node owns. It dereferences to the first of its [`disks`](Self::disks).
@@ -108,7 +108,7 @@ impl Claim {
     /// Completes when the claim has ended, even if no I/O is in progress. Cancel safe.
     ///
     /// The error is [`ErrorKind::ClaimLost`] if this node was fenced, or could not confirm its claim within
-    /// [`Options::path_timeout`]. It is [`ErrorKind::Closed`] after `park`, `release` or `close`. Drop or
+    /// [`Options::path_timeout`]. It is [`ErrorKind::Closed`] after `park`, `hand_over`, `release` or `close`. Drop or
     /// [`close`](Disk::close) the claim before claiming the LUN again.
     pub async fn lost(&self) -> Error {
         match self.held.ended().await {
@@ -123,6 +123,37 @@ impl Claim {
     /// If the flush fails, this node keeps the claim, so that the caller can write the lost data again.
     pub async fn park(&self) -> Result<(), Error> {
         self.leave(self.held.set.park()).await
+    }
+
+    /// Waits until another node has asked to [succeed](Options::succeed) this one, lets it read the disks, and
+    /// returns its node number. Any other initiator can then read them too, until the claim ends. Cancel safe.
+    pub async fn successor(&self) -> Result<u16, Error> {
+        let mut successors = Successors::new(&self.held.set);
+        self.unless_lost(async { Ok(successors.admitted().await.number()) }).await
+    }
+
+    /// Like [`park`](Self::park), but leaves the LUNs to the [`successor`](Self::successor) with this node number. No
+    /// standby comes between the two. Stop acting as the owner first, because the successor starts at once.
+    ///
+    /// Fails with [`ErrorKind::Unreachable`] if the successor has not claimed the LUNs within five seconds. They
+    /// are then parked.
+    pub async fn hand_over(&self, node: u16) -> Result<(), Error> {
+        let successor = NodeId::new(node)
+            .ok_or_else(|| Error::invalid(format!("node number {node} is above {}", NodeId::MAX)))?;
+        let mut is_taken = false;
+        self.leave(async {
+            self.held.set.hand_over(successor).await?;
+            is_taken = self.held.set.see_taken().await;
+            Ok(())
+        })
+        .await?;
+        if is_taken {
+            return Ok(());
+        }
+        Err(Error::new(
+            ErrorKind::Unreachable,
+            format!("node {node} has not claimed the LUN, so it was parked"),
+        ))
     }
 
     /// Flushes, removes the reservation and all registrations, and logs out. Any initiator can use the LUN
@@ -157,8 +188,8 @@ impl Claim {
         self.unless_lost(try_join_all(fences)).await.map(drop)
     }
 
-    /// Returns the lower-level API of the first disk, which provides [locks](crate::cluster::lock::driver),
-    /// events, and transfer of the LUN to another node.
+    /// Returns the lower-level API of the first disk, which provides [locks](crate::cluster::lock::driver) and
+    /// events.
     #[must_use]
     pub fn claimed(&self) -> &Claimed {
         self.held.set.first()

@@ -12,6 +12,7 @@ use super::writers::Writer;
 use super::{Error, ErrorKind, Options};
 use crate::block::multipath::Multipath;
 use crate::block::{Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, Io, Lun, Refreshed};
+use crate::cluster::claim::driver::Claimed;
 
 /// An open LUN, which reconnects and resends requests when its connection breaks.
 ///
@@ -38,6 +39,8 @@ pub(super) enum Backend {
     Multipath(Multipath),
     /// One of a claim's disks, by its index.
     Claim(Arc<Held>, usize),
+    /// A disk that a successor expects.
+    Expected(Claimed),
 }
 
 impl Backend {
@@ -46,6 +49,7 @@ impl Backend {
             Self::Lun(lun) => lun,
             Self::Multipath(paths) => paths,
             Self::Claim(held, index) => &held.set.disks()[*index],
+            Self::Expected(disk) => disk,
         }
     }
 
@@ -130,6 +134,7 @@ impl Disk {
             Backend::Lun(lun) => lun.close().await,
             Backend::Multipath(paths) => paths.close().await,
             Backend::Claim(held, _) => held.close().await,
+            Backend::Expected(disk) => disk.close().await,
         }
     }
 

@@ -84,7 +84,7 @@ impl Error {
     pub fn owner(&self) -> Option<Owner> {
         match self.inner.downcast_ref()? {
             ClaimError::Failed(Failure::Busy { holder }) => Some(holder.map_or(Owner::ALL, Owner)),
-            ClaimError::Failed(Failure::LostRace { now }) => now.map(Owner),
+            ClaimError::Failed(Failure::LostRace { now } | Failure::PassedOver { now }) => now.map(Owner),
             _ => None,
         }
     }
@@ -189,9 +189,15 @@ impl From<ClaimError> for Error {
         let kind = match &error {
             ClaimError::Open(error) => open_kind(error),
             ClaimError::Command(error) => session_kind(error),
-            ClaimError::Failed(Failure::Busy { .. } | Failure::Namesake(_) | Failure::LostRace { .. }) => {
-                ErrorKind::Busy
-            }
+            ClaimError::Failed(
+                Failure::Busy { .. }
+                | Failure::Namesake(_)
+                | Failure::LostRace { .. }
+                | Failure::NoOwner
+                | Failure::PassedOver { .. }
+                | Failure::OwnerSilent
+                | Failure::ContentReplaced,
+            ) => ErrorKind::Busy,
             ClaimError::Failed(Failure::Sessions { .. }) => ErrorKind::Unreachable,
             ClaimError::Failed(Failure::Unfit { .. }) | ClaimError::Layout(_) => ErrorKind::Unsupported,
             ClaimError::Failed(_) | ClaimError::NotParked(_) => ErrorKind::Device,

@@ -13,6 +13,7 @@ mod owner;
 pub mod plain;
 mod standby;
 mod status;
+mod successor;
 mod writers;
 
 pub use claim::Claim;
@@ -22,3 +23,4 @@ pub use options::{Mode, Options};
 pub use owner::Owner;
 pub use standby::Standby;
 pub use status::Status;
+pub use successor::Successor;

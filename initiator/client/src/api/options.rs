@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::disk::Backend;
 use super::login::{self, Claimant, Login, Secret};
 use super::open_set::OpenSet;
-use super::{Claim, Disk, Error, ErrorKind, Owner, Standby, Status};
+use super::{Claim, Disk, Error, ErrorKind, Owner, Standby, Status, Successor};
 use crate::block::multipath::MultipathSettings;
 use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, DiskLayout};
 use crate::cluster::claim::{self, NodeId};
@@ -333,6 +333,20 @@ impl Options {
     /// Logs in as a standby. Not available in [`Mode::Shared`].
     pub async fn standby(&self) -> Result<Standby, Error> {
         self.standby_with(watch::Sender::default()).await
+    }
+
+    /// Logs in as the successor of the LUNs' present owner, which is to [hand them over](Claim::hand_over). Fails
+    /// with [`ErrorKind::Busy`] unless a node of this cluster has all of them exclusively.
+    pub async fn succeed(&self) -> Result<Successor, Error> {
+        let set = self.open_set(true, watch::Sender::default()).await?;
+        let path_timeout = self.claim_path_timeout(true);
+        match within(self.login.limits(path_timeout).request, set.announce()).await {
+            Ok(succession) => Ok(Successor::start(set, succession, path_timeout)),
+            Err(error) => {
+                set.close().await;
+                Err(error)
+            }
+        }
     }
 
     pub(super) async fn standby_with(&self, status: watch::Sender<Status>) -> Result<Standby, Error> {

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::super::failure::{Exit, Failure};
 use super::Arguments;
+use super::handover::{self, Start};
 use super::report::Reporter;
 use crate::api::open_set::OpenSet;
 use crate::cluster::claim::driver::{ClaimError, Claimed, Turn};
@@ -16,8 +17,6 @@ use crate::cluster::claim::{self, ClaimKey, EvictionProof, Evidence, Holder, Key
 
 /// The pause between attempts to claim a LUN that is in use.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The pause between claim attempts under `--early`. It is short because COMMAND's I/O is already waiting.
-const SHORT_PAUSE: Duration = Duration::from_millis(10);
 /// The minimum time allowed for one claim attempt, however short `--wait` is.
 const ATTEMPT: Duration = Duration::from_secs(1);
 /// The maximum number of successive owners that `--force` fences.
@@ -26,6 +25,21 @@ const FORCED_MAX: u32 = 8;
 const FAILURES_MAX: u32 = 8;
 /// The maximum number of nodes listed in a message.
 const NAMED_MAX: usize = 8;
+
+/// Claims the LUNs or, with `--early`, announces this node as their owner's successor.
+pub(super) async fn start(
+    arguments: &Arguments,
+    set: &OpenSet,
+    reporter: &Reporter,
+) -> Result<Start, Failure> {
+    if arguments.early
+        && !arguments.force
+        && let Some(start) = handover::begin(set, reporter).await?
+    {
+        return Ok(start);
+    }
+    Ok(Start::Owner(acquire(arguments, set, reporter).await?))
+}
 
 /// Claims the LUNs, honouring `--standby`, `--wait`, `--force` and `--migrate`. Returns the claim's epoch.
 pub(super) async fn acquire(
@@ -114,7 +128,7 @@ async fn acquire_one(
             let view = lun.look().await.ok();
             reporter.waiting(holder, holder.and_then(|key| claim_of(view.as_ref(), key)));
         }
-        sleep(if arguments.early { SHORT_PAUSE } else { PAUSE }).await;
+        sleep(PAUSE).await;
     }
 }
 
@@ -178,6 +192,11 @@ pub(super) fn advice(key: Key, holder: Option<ClaimKey>) -> String {
             "--cluster {cluster:x} claims it as a node of that cluster, and --force for another one. `claim URL --release --cluster {cluster:x}` \
              frees it for ordinary use"
         ),
+        Some(ClaimKey { kind: KeyKind::Handed, node, .. }) => {
+            format!(
+                "Node {node} is about to claim it; if that node is dead, --standby or --force takes the LUN"
+            )
+        }
         Some(ClaimKey { cluster, .. }) if KeyFlags::of(key).heartbeat => format!(
             "--wait waits for it, --standby with --cluster {cluster:x} also takes over if it dies, and --force fences it now"
         ),

@@ -11,12 +11,11 @@ use tokio::sync::watch;
 
 use super::super::argument::{self, RedactingParser, seconds};
 use super::super::connection::ConnectionArguments;
-use super::super::failure::{Exit, Failure};
+use super::super::failure::Failure;
 use super::super::job::SUPERVISION_HELP;
 use super::super::{size, url};
 use crate::api::login::{self, Claimant, Login};
 use crate::api::open_set::OpenSet;
-use crate::block::BlockDevice as _;
 use crate::cluster::claim::driver::{ClaimOptions, Claimed, ClaimedConfig, DiskLayout};
 use crate::cluster::claim::{Mode, NodeId};
 use crate::limits::LUNS_OF_GROUP_MAX;
@@ -41,10 +40,11 @@ With several LUNs, these describe the first. Each LUN has NBD_SOCKET_NAME, NBD_U
 
 Exit codes:
   COMMAND's  COMMAND exited, and the LUN was flushed and parked
+   0         the LUN was handed to a node with --early, and COMMAND was stopped after --grace
    1         with --standby: COMMAND exited with 0, but left processes in the background
    5, 6      COMMAND exited with 0, but one of its writes failed and was not repeated
    7         the LUN is in use; COMMAND was not run
-  10         the claim or its unflushed writes were lost, and COMMAND was stopped
+  10         the claim or its unflushed writes were lost, or --early did not get the LUN, and COMMAND was stopped
   others     see `lunkeep-initiator --help`; COMMAND was not run, or was stopped
 If COMMAND uses the same codes, the events of --json tell them apart.";
 
@@ -74,7 +74,7 @@ pub(in super::super) struct Arguments {
     pub(super) wait: Option<u32>,
     /// Wait, and take over if the owner dies or hangs.
     ///
-    /// Only an owner that also uses --standby is replaced.
+    /// Only an owner that uses --standby or --early is replaced.
     #[arg(long, conflicts_with = "force")]
     #[arg(help_heading = "Failover")]
     pub(super) standby: bool,
@@ -95,8 +95,11 @@ pub(in super::super) struct Arguments {
     #[arg(long)]
     #[arg(help_heading = "Failover")]
     pub(super) force: bool,
-    /// Start COMMAND before the claim is granted, and queue its I/O until then. Use this option on the
-    /// destination of a live migration.
+    /// Succeed the present owner, as the destination of a live migration.
+    ///
+    /// COMMAND starts at once, and can read. Its first write asks the owner for the LUN, and gets it if the owner has
+    /// flushed all its writes, or else when the owner's COMMAND exits. If the owner writes again or dies, or another
+    /// node gets the LUN, COMMAND is stopped before anything is written. The claim sends heartbeats.
     #[arg(long, requires = "waiting")]
     #[arg(help_heading = "Failover", hide_short_help = true)]
     pub(super) early: bool,
@@ -296,18 +299,12 @@ impl Arguments {
         let wait_for_target = Duration::from_secs(self.wait_for_target.unwrap_or(0).into());
         let mut options = ClaimOptions::default();
         options.layout = layout;
-        options.heartbeat = self.standby;
+        options.heartbeat = self.standby || self.early && self.is_exclusive();
         options.wait_for_target = wait_for_target;
         options.replay_buffer = self.replay_buffer;
         options.lease_timeout = super::supervision::lease_timeout(self);
         let configs = self.configs(disks).await?;
-        let set = OpenSet::open(configs, &options, watch::Sender::default()).await?;
-        if self.early && set.disks().iter().any(|lun| lun.geometry().size == 0) {
-            set.close().await;
-            let message = "--early needs the LUN's size, which this target tells only the owner of an exclusive claim; use --mode open-reads on all nodes";
-            return Err(Failure { exit: Exit::Conflict, message: message.into() });
-        }
-        Ok(set)
+        Ok(OpenSet::open(configs, &options, watch::Sender::default()).await?)
     }
 
     async fn configs(&self, disks: &[DiskArgument]) -> Result<Vec<ClaimedConfig>, Failure> {
@@ -324,7 +321,7 @@ impl Arguments {
             if url.portal == self.disks[0].url.portal {
                 config.lun.portals.extend_from_slice(&self.portals);
             }
-            configs.push(ClaimedConfig { early: self.early, ..config });
+            configs.push(config);
         }
         Ok(configs)
     }

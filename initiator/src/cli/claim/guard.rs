@@ -15,27 +15,33 @@ use super::super::job::{Job, Outcome, lost_before_start, unconfirmed, unconfirme
 use super::super::place::exit_code;
 use super::super::signals::Signals;
 use super::exports::{Exports, Fault};
+use super::handover::{self, Start};
 use super::report::Reporter;
-use super::withdrawal::{give_back, withdraw};
+use super::withdrawal::withdraw;
 use super::{Arguments, ENDING, supervision};
 use crate::api::open_set::OpenSet;
 use crate::block::{BlockDevice as _, Cause, Event as DeviceEvent, Io, IoError};
-use crate::cluster::claim::driver::Claimed;
-use crate::cluster::claim::{Event, Phase};
+use crate::cluster::claim::driver::{Claimed, Successors};
+use crate::cluster::claim::{Event, NodeId, Phase};
 
-/// A claim attempt that is still in progress when COMMAND starts (`--early`).
-pub(super) type Claiming<'a> = Pin<Box<dyn Future<Output = Result<u32, Failure>> + Send + 'a>>;
+/// The handover that a successor still waits for when COMMAND starts (`--early`).
+type Claiming<'a> = Pin<Box<dyn Future<Output = Result<u32, Failure>> + Send + 'a>>;
 
 /// Exports the LUNs over NBD and runs COMMAND. Then gives up (parks) the claim: the LUNs stay reserved, but
 /// another node may claim them.
 pub(super) async fn run(
     arguments: &Arguments,
     set: &OpenSet,
-    (epoch, claiming): (Option<u32>, Option<Claiming<'_>>),
+    start: Start,
     events: Vec<Receiver<Event>>,
     reporter: &Reporter,
     signals: &mut Signals,
 ) -> Result<ExitCode, Failure> {
+    let (epoch, claiming): (_, Option<Claiming<'_>>) = match start {
+        Start::Owner(epoch) => (Some(epoch), None),
+        Start::Successor(succession) => (None, Some(Box::pin(handover::complete(arguments, succession)))),
+    };
+    let mut successors = Successors::new(set);
     let ready = match epoch {
         Some(_) => signals.unless_stopped(ready(arguments, set)).await,
         None => Some(Ok(())),
@@ -44,7 +50,7 @@ pub(super) async fn run(
     let mut exports = match ready.and_then(|()| Exports::start(arguments, set)) {
         Ok(exported) => exported,
         Err(failure) if matches!(failure.exit, Exit::ClaimLost | Exit::Unreachable) => return Err(failure),
-        Err(failure) => return leave(arguments, set, reporter, signals).await.and(Err(failure)),
+        Err(failure) => return leave(arguments, set, None, reporter, signals).await.and(Err(failure)),
     };
     let Some(job) = start_job(arguments, set, epoch, &mut exports, signals).await.transpose() else {
         // Aborted devices are removed without a flush, which would wait for the target.
@@ -60,18 +66,18 @@ pub(super) async fn run(
     let mut result = match job {
         Ok(job) => {
             epoch.into_iter().for_each(granted);
-            let disks = Disks { arguments, set, reporter, events, claiming, exports: &mut exports };
+            let exports = &mut exports;
+            let disks =
+                Disks { arguments, set, reporter, events, claiming, exports, successors: &mut successors };
             disks.supervise(job, signals, granted).await
         }
-        Err(failure) => Err(failure),
+        Err(failure) => {
+            drop(claiming);
+            Err(failure)
+        }
     };
     if matches!(&result, Err(failure) if failure.exit == Exit::Lost) {
         // Return without giving up the claim, because some of COMMAND's processes have not exited.
-        return result.map(ExitCode::from);
-    }
-    if arguments.early && result.is_ok() && signals.is_stopping() && awaits_grant(set) {
-        // Under `--early`, COMMAND's queued requests would wait for a grant that is no longer wanted.
-        give_back(set, reporter, signals).await?;
         return result.map(ExitCode::from);
     }
     let detached = tokio::select! {
@@ -95,14 +101,9 @@ pub(super) async fn run(
         return Err(failure);
     }
     if !lost {
-        leave(arguments, set, reporter, signals).await?;
+        leave(arguments, set, result.is_ok().then_some(&successors), reporter, signals).await?;
     }
     exit_code(result?, served)
-}
-
-/// Whether no LUN has been granted yet, so that there is nothing to flush.
-fn awaits_grant(set: &OpenSet) -> bool {
-    set.disks().iter().all(|lun| matches!(lun.status().borrow().phase, Phase::Idle | Phase::Claiming))
 }
 
 /// Provides the block devices and starts COMMAND. Returns `None` if a request to stop arrives first.
@@ -174,32 +175,59 @@ fn second_signal_error() -> Failure {
     still_reserved_error("interrupted by a second signal")
 }
 
-/// Runs [`flush_and_park`], for at most `--patience` or until a second signal.
+/// Runs [`flush_and_park`], for at most `--patience` or until a second signal. The LUNs go to the heir among
+/// `successors`, if there is one.
 async fn leave(
     arguments: &Arguments,
     set: &OpenSet,
+    successors: Option<&Successors>,
     reporter: &Reporter,
     signals: &mut Signals,
 ) -> Result<(), Failure> {
-    tokio::select! {
-        left = timeout(arguments.patience(), flush_and_park(set, reporter)) => match left {
-            Ok(left) => left,
-            Err(_) => Err(still_reserved_error("the target could not be reached to park the LUN")),
-        },
-        () = signals.second() => Err(second_signal_error()),
+    let leaving = async {
+        let is_owner = set.disks().iter().all(|lun| matches!(lun.phase(), Phase::Owned | Phase::Verifying));
+        let heir = match successors {
+            Some(successors) if is_owner && arguments.is_exclusive() => successors.heir().await,
+            _ => None,
+        };
+        flush_and_park(set, heir, reporter).await.map(|()| heir)
+    };
+    let heir = tokio::select! {
+        left = timeout(arguments.patience(), leaving) => left.unwrap_or_else(|_| Err(unreachable_error()))?,
+        () = signals.second() => return Err(second_signal_error()),
+    };
+    if let Some(heir) = heir {
+        tokio::select! {
+            () = handover::see_taken(set, heir, reporter) => {}
+            () = signals.second() => {}
+        }
     }
+    Ok(())
 }
 
-/// Flushes and gives up (parks) the LUNs that this node holds. First waits for any claim attempt in progress
-/// to finish.
-pub(super) async fn flush_and_park(set: &OpenSet, reporter: &Reporter) -> Result<(), Failure> {
+fn unreachable_error() -> Failure {
+    still_reserved_error("the target could not be reached to park the LUN")
+}
+
+/// Flushes and gives up (parks) the LUNs that this node holds, for `successor` if there is one. First waits for any
+/// claim attempt in progress to finish.
+pub(super) async fn flush_and_park(
+    set: &OpenSet,
+    successor: Option<NodeId>,
+    reporter: &Reporter,
+) -> Result<(), Failure> {
     let leave_one = async |lun: &Claimed| {
         let mut status = lun.status();
         let phase =
             status.wait_for(|status| status.phase != Phase::Claiming).await.map(|status| status.phase);
         phase.ok().filter(|phase| matches!(phase, Phase::Owned | Phase::Verifying))?;
         // Flush before parking, to detect writes that were lost in a target restart.
-        Some((lun.submit(Io::Flush).await, lun.park().await))
+        let flushed = lun.submit(Io::Flush).await;
+        let parked = match successor {
+            Some(successor) if flushed.is_ok() => lun.hand_over(successor).await,
+            _ => lun.park().await,
+        };
+        Some((flushed, parked))
     };
     let results: Vec<_> = join_all(set.disks().iter().map(leave_one)).await.into_iter().flatten().collect();
     let held_any = !results.is_empty();
@@ -215,7 +243,7 @@ pub(super) async fn flush_and_park(set: &OpenSet, reporter: &Reporter) -> Result
         return Err(unflushed(reporter));
     }
     if left.is_ok() && held_any {
-        reporter.left();
+        successor.map_or_else(|| reporter.left(), |successor| reporter.handed_over(successor));
     }
     left
 }
@@ -228,6 +256,10 @@ enum End {
     /// may still be valid.
     Expired(String),
     Export(Fault),
+    /// A successor asks for the LUNs.
+    Requested(NodeId),
+    /// This node is a successor, and will not get the LUNs.
+    PassedOver(Failure),
 }
 
 /// Watches the claim and its exports.
@@ -238,6 +270,7 @@ struct Disks<'a> {
     events: Vec<Receiver<Event>>,
     claiming: Option<Claiming<'a>>,
     exports: &'a mut Exports,
+    successors: &'a mut Successors,
 }
 
 impl Disks<'_> {
@@ -256,6 +289,11 @@ impl Disks<'_> {
             },
             end = self.ended(granted) => Some(end),
         };
+        // Writes that still wait for a handover fail now, so that nothing keeps COMMAND's processes from exiting.
+        self.claiming = None;
+        if let Some(End::Requested(successor)) = end {
+            return self.hand_over(successor, job, signals).await;
+        }
         let stopped = if job.has_command() { ", and the command was stopped" } else { "" };
         let lost = |reason: &str| {
             self.reporter.lost(reason);
@@ -264,13 +302,18 @@ impl Disks<'_> {
         let mut parks = matches!(end, Some(End::Expired(_)));
         let device_failed = matches!(end, Some(End::Export(Fault::Device(_))));
         let is_lost = matches!(end, Some(End::Lost(_)));
-        if is_lost {
+        if is_lost || matches!(end, Some(End::PassedOver(_))) {
             job.revoke();
         }
-        let mut failure = end.map(|end| match end {
-            End::Lost(reason) | End::Expired(reason) => lost(&reason),
-            End::Export(Fault::WritesLost) => lost_writes(self.reporter, stopped),
-            End::Export(Fault::Device(failure)) => failure,
+        let mut failure = end.and_then(|end| match end {
+            End::Lost(reason) | End::Expired(reason) => Some(lost(&reason)),
+            End::Export(Fault::WritesLost) => Some(lost_writes(self.reporter, stopped)),
+            End::Export(Fault::Device(failure)) => Some(failure),
+            End::PassedOver(failure) => {
+                self.reporter.lost(&failure.message);
+                Some(failure)
+            }
+            End::Requested(_) => None,
         });
         if failure.as_ref().is_some_and(|failure| failure.exit == Exit::ClaimLost) {
             // Fail the device's I/O first, because a process blocked on it cannot be killed.
@@ -304,6 +347,34 @@ impl Disks<'_> {
         code
     }
 
+    /// Hands the LUNs over while COMMAND runs, and then ends it. The source of a live migration is idle by then, and
+    /// whoever controls it gets a moment to quit it.
+    async fn hand_over(self, successor: NodeId, mut job: Job, signals: &mut Signals) -> Result<u8, Failure> {
+        let handing = flush_and_park(self.set, Some(successor), self.reporter);
+        let mut handing = pin!(timeout(self.arguments.patience(), handing));
+        let handed = tokio::select! {
+            handed = &mut handing => handed,
+            _ = job.wait(signals) => handing.await,
+        };
+        if let Err(failure) = handed.unwrap_or_else(|_| Err(unreachable_error())) {
+            job.revoke();
+            self.exports.abort_devices();
+            job.stop(signals).await;
+            return Err(failure);
+        }
+        let ending = async {
+            let has_exited = job.linger(signals).await;
+            job.stop(signals).await;
+            has_exited
+        };
+        let (has_exited, ()) = tokio::join!(ending, handover::see_taken(self.set, successor, self.reporter));
+        let code = job.exit_code()?;
+        if job.has_command() {
+            self.reporter.ended(code);
+        }
+        Ok(if has_exited { code } else { 0 })
+    }
+
     /// Reports the claim's events until a disk becomes unusable, and returns the reason. All disk failures
     /// that require stopping COMMAND are detected here.
     async fn ended(&mut self, granted: impl Fn(u32)) -> End {
@@ -323,6 +394,7 @@ impl Disks<'_> {
             });
         let mut losses = select_all(losses);
         loop {
+            let is_owner = self.claiming.is_none();
             tokio::select! {
                 biased;
                 fault = self.exports.fault() => return End::Export(fault),
@@ -330,9 +402,10 @@ impl Disks<'_> {
                     self.claiming = None;
                     match claimed {
                         Ok(epoch) => granted(epoch),
-                        Err(failure) => return End::Lost(failure.message),
+                        Err(failure) => return End::PassedOver(failure),
                     }
                 }
+                successor = self.successors.request(), if is_owner => return End::Requested(successor),
                 (reason, index, _) = &mut losses => {
                     return End::Lost(reporter.about(self.arguments.label(index)).labelled(reason));
                 }

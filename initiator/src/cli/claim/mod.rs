@@ -6,6 +6,7 @@ mod coordinator;
 mod device;
 mod exports;
 mod guard;
+mod handover;
 mod maintenance;
 mod report;
 pub(super) mod status;
@@ -27,7 +28,6 @@ use super::signals::Signals;
 use crate::api::open_set::{OpenSet, SetError};
 use crate::cluster::claim;
 use crate::cluster::claim::driver::{ClaimError, Claimed};
-use acquire::acquire;
 use report::Reporter;
 use watch::StatusSocket;
 use withdrawal::withdraw;
@@ -61,35 +61,25 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let may_release = signals.unless_stopped(checks).await.ok_or_else(interrupted_login)?;
     // Subscribe before the claim is granted, so that its loss cannot be missed.
     let events = set.disks().iter().map(Claimed::claim_events).collect();
-    let mut claiming: guard::Claiming<'_> = Box::pin(acquire(arguments, &set, &reporter));
-    let early = async {
-        if !arguments.early {
-            std::future::pending::<()>().await;
-        }
-    };
-    let claimed = tokio::select! {
-        claimed = &mut claiming => Some(claimed.map(Some)),
+    let started = tokio::select! {
+        started = acquire::start(arguments, &set, &reporter) => Some(started),
         () = signals.next() => None,
-        () = early => Some(Ok(None)),
     };
-    let result = match claimed {
-        Some(Ok(epoch)) => {
-            let claiming = epoch.is_none().then_some(claiming);
-            guard::run(arguments, &set, (epoch, claiming), events, &reporter, &mut signals).await
-        }
+    let result = match started {
+        Some(Ok(start)) => guard::run(arguments, &set, start, events, &reporter, &mut signals).await,
         Some(Err(failure)) => {
             if failure.exit == Exit::Lost {
                 // The claim attempt got no response but may still succeed. If it does, give the claim up
                 // again.
-                signals.tidy(timeout(ENDING, guard::flush_and_park(&set, &reporter))).await;
+                signals.tidy(timeout(ENDING, guard::flush_and_park(&set, None, &reporter))).await;
             }
             Err(failure)
         }
-        None => {
-            drop(claiming);
-            Err(withdraw(&set, &reporter, &mut signals).await)
-        }
+        None => Err(withdraw(&set, &reporter, &mut signals).await),
     };
+    if arguments.early {
+        signals.tidy(set.retract()).await;
+    }
     if result.is_ok() {
         for (lun, may_release) in set.disks().iter().zip(may_release) {
             signals.tidy(coordinator::check(lun, may_release)).await;

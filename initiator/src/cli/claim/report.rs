@@ -1,6 +1,6 @@
 //! Reports the progress of `claim`: notes on standard error, or one JSON event per line on standard output.
 
-use lunkeep_common::claim_format::KeyFlags;
+use lunkeep_common::claim_format::{Announcement, KeyFlags};
 use lunkeep_common::scsi::persistent::Key;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use super::super::failure::Failure;
 use super::super::output;
 use crate::cluster::claim::driver::{StandbyEvent, Status};
-use crate::cluster::claim::{ClaimKey, KeyKind, named};
+use crate::cluster::claim::{ClaimKey, KeyKind, NodeId, named};
 
 #[derive(Clone)]
 pub(super) struct Reporter {
@@ -45,7 +45,7 @@ pub(super) fn key(key: Key, claim: Option<ClaimKey>) -> Value {
         Some(known) => json!({
             "key": text,
             "node": known.node.number(),
-            "kind": kind(known.kind),
+            "kind": kind(known),
             "epoch": known.epoch,
         }),
         None => json!({ "key": text }),
@@ -61,11 +61,13 @@ fn holder_name(holder: Option<Key>, claim: Option<ClaimKey>) -> String {
     holder.map_or_else(|| "the nodes that share the LUN".to_owned(), |key| named(key, claim))
 }
 
-const fn kind(kind: KeyKind) -> &'static str {
-    match kind {
+const fn kind(key: ClaimKey) -> &'static str {
+    match key.kind {
         KeyKind::Exclusive => "exclusive",
         KeyKind::Parked => "parked",
         KeyKind::Shared => "shared",
+        KeyKind::Handed => "handed",
+        KeyKind::Probe if Announcement::of_claim(key).is_some() => "successor",
         KeyKind::Probe => "probe",
     }
 }
@@ -132,6 +134,24 @@ impl Reporter {
             }
             _ => {}
         }
+    }
+
+    pub(super) fn expecting(&self, owner: Key) {
+        let claim = ClaimKey::of(owner);
+        self.say(
+            &json!({ "event": "waiting", "holder": key(owner, claim) }),
+            Some(format!("waiting for a handover from {}", named(owner, claim))),
+        );
+    }
+
+    pub(super) fn handed_over(&self, successor: NodeId) {
+        let note = format!("the LUN was handed over to node {successor}");
+        self.say(&json!({ "event": "handed_over", "node": successor.number() }), Some(note));
+    }
+
+    pub(super) fn not_taken(&self, successor: NodeId) {
+        let note = format!("node {successor} has not claimed the LUN, so it was parked");
+        self.say(&json!({ "event": "left" }), Some(note));
     }
 
     pub(super) fn released(&self, changed: bool) {

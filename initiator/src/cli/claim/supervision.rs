@@ -30,7 +30,6 @@ pub(super) fn limits(arguments: &Arguments, set: &OpenSet) -> Limits {
     Limits {
         stall: Some(arguments.patience()),
         leases: set.disks().iter().map(Claimed::lease).collect(),
-        early: arguments.early.then(|| lease_timeout(arguments).map_or(Duration::MAX, |timeout| timeout / 2)),
         self_fence: arguments.supervision.self_fence.is_some(),
     }
 }

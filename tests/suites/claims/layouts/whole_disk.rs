@@ -5,9 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use lunkeep_initiator::block::{BlockDevice, Cause, Io};
-use lunkeep_initiator::cluster::claim::{
-    ClaimKey, Claimed, ClaimedConfig, DiskLayout, EvictionProof, Evidence, Phase,
-};
+use lunkeep_initiator::cluster::claim::driver::ClaimSet;
+use lunkeep_initiator::cluster::claim::{ClaimKey, Claimed, DiskLayout, EvictionProof, Evidence, Phase};
 use lunkeep_tests::process::{TIMEOUT, run};
 use lunkeep_tests::target::{Folder, Target};
 use lunkeep_tests::{foreign, report};
@@ -219,18 +218,21 @@ async fn fence_works_if_victim_key_is_given_without_flag_bits() {
     served.open(4, EXCLUSIVE, Auto).await.take_over(rebuilt(&owner)).await.unwrap();
 }
 
-/// The write is queued before the node claims the LUN and learns that the last MiB holds the claim record.
+/// The successor has logged in before the owner chose to keep the claim record in the last MiB.
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_write_cannot_overwrite_claim_record() {
     let served = ClaimTarget::new();
-    let early = Claimed::open(ClaimedConfig { early: true, ..served.config(1, 0, EXCLUSIVE) }).await.unwrap();
+    let early = served.open(1, EXCLUSIVE, Auto).await;
     assert_eq!(early.geometry().size, SIZE);
+    let owner = served.claim(2, EXCLUSIVE, LastMib).await;
+    let succession = ClaimSet::new(vec![early.clone()]).announce().await.unwrap();
+    assert_eq!(early.geometry().size, SIZE - MIB);
     let submit = |offset| {
         tokio::spawn(early.submit(Io::Write { offset, data: vec![7; 512].into(), force_unit_access: true }))
     };
     let (inside, beyond) = (submit(0), submit(SIZE - MIB));
-    served.claim_and_park(2, LastMib).await;
-    early.acquire().await.unwrap();
+    owner.hand_over(lunkeep_initiator::cluster::claim::NodeId::new(1).unwrap()).await.unwrap();
+    succession.complete(std::time::Duration::from_secs(10)).await.unwrap();
     inside.await.unwrap().unwrap();
     assert!(matches!(beyond.await.unwrap().unwrap_err().cause, Cause::Request(_)));
     assert!(served.image()[usize::try_from(SIZE - MIB).unwrap()..].starts_with(b"LKCLAIM1"));

@@ -16,7 +16,7 @@ pub use machine::{
     Answer, Basis, ClaimKey, ClaimRecord, Command, CommandId, Config, DiskLayout, Event, EvictionProof,
     Evidence, Failure, Holder, KeyFlags, KeyKind, LastMib, Layout, LayoutError, Loss, Machine, Membership,
     Mode, NodeId, Origin, Peers, Permit, PermitGate, Phase, RecordError, RecordSite, Registrations,
-    Successor, TagCollision, Trigger, View, named, who,
+    TagCollision, Trigger, View, named, who,
 };
 
 pub(crate) use machine::DEFAULT_CLUSTER;

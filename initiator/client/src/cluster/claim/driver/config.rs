@@ -28,15 +28,13 @@ pub struct ClaimedConfig {
     pub peers: Option<Peers>,
     /// Interval between checks of the reservation.
     pub watch: Duration,
-    /// Queue requests that are submitted before the first claim, instead of failing them.
-    pub early: bool,
 }
 
 impl ClaimedConfig {
     /// Creates options that check the reservation every second.
     #[must_use]
     pub const fn new(lun: LunConfig, cluster: NonZeroU16, node: NodeId, mode: Mode) -> Self {
-        Self { lun, cluster, node, mode, peers: None, watch: Duration::from_secs(1), early: false }
+        Self { lun, cluster, node, mode, peers: None, watch: Duration::from_secs(1) }
     }
 }
 

@@ -8,6 +8,7 @@
 use lunkeep_common::name::{InitiatorPort, IscsiName, Isid};
 use lunkeep_common::scsi::persistent::{AnyTransportId, Key, TransportId};
 
+use super::access::Part;
 use super::metadata::Metadata;
 use super::task::{Attempt, Message};
 use super::{ClaimError, Claimed, registrations};
@@ -47,6 +48,7 @@ impl Claimed {
 
     /// Claims the LUN, and fences this node's abandoned claims on it.
     pub(super) async fn attempt(&self, attempt: Attempt) -> Result<u32, ClaimError> {
+        self.access.change(&[Part::Over], Part::None);
         let mut result = self.call(|reply| Message::Claim(attempt.clone(), reply)).await;
         if let Err(ClaimError::Failed(Failure::Busy { holder: Some(holder) })) = result
             && self.is_own(holder)

@@ -8,7 +8,8 @@
 //!
 //! | Claim | Requests |
 //! |---|---|
-//! | none, parked or lost | fail with [`Cause::ClaimLost`] (but see [`ClaimedConfig::early`]) |
+//! | none, parked or lost | fail with [`Cause::ClaimLost`] |
+//! | expected from its owner ([`Succession`]) | read and flush; a write waits, and so does all that follows it |
 //! | being acquired or parked | wait |
 //! | held | execute |
 //! | [suspended](crate::cluster::claim::Event::Suspended) | wait; then unfinished ones are retried in order |
@@ -24,6 +25,7 @@
 //! heartbeats. A grant fences the previous owner's I/O at once; [`Claimed::ready`] also waits for its
 //! [`Lease`].
 
+mod access;
 mod config;
 mod detector;
 mod doubt;
@@ -42,6 +44,8 @@ mod set_disk;
 mod set_standby;
 mod space;
 mod standby;
+mod successor;
+mod successors;
 mod task;
 #[doc(hidden)]
 pub mod wire;
@@ -50,6 +54,7 @@ use std::num::NonZeroU16;
 use std::ops::Range;
 use std::sync::Arc;
 
+use lunkeep_common::claim_format::Announcement;
 use lunkeep_common::name::InitiatorPort;
 use lunkeep_common::scsi::persistent::Key;
 use parking_lot::Mutex;
@@ -65,15 +70,18 @@ pub use locks::LockArea;
 pub use registrations::look;
 pub use set::{ClaimSet, Epochs, Refused, SetDisk, Turn};
 pub use standby::StandbyEvent;
+pub use successor::Succession;
+pub use successors::Successors;
 
 use crate::block::delivery;
 use crate::block::{
     Answer, BlockDevice, Cause, ExtentsAnswer, Geometry, Io, IoError, Lun, Outcome, Refreshed, Roaming,
 };
-use crate::cluster::claim::{self, EvictionProof, Layout, Machine, Successor, View};
+use crate::cluster::claim::{self, EvictionProof, Layout, Machine, NodeId, View};
 use crate::iscsi::engine::Identity;
 use crate::limits::CLAIM_EVENTS_KEPT;
 use crate::tasks;
+use access::{Access, Part};
 use doubt::Suspensions;
 use lease::Leases;
 use local::LocalNode;
@@ -86,11 +94,15 @@ use task::{Attempt, Message, Task};
 pub struct Claimed {
     lun: Lun,
     cluster: NonZeroU16,
+    node: NodeId,
     shared: bool,
+    layout: DiskLayout,
     /// Used to find keys left by this node's claims that are no longer running. `None` if there is no state
     /// directory, or if this handle was created by `observer`.
     local: Option<Arc<LocalNode>>,
-    space: watch::Receiver<Space>,
+    space: watch::Sender<Space>,
+    access: Arc<Access>,
+    announcements: watch::Receiver<Vec<Announcement>>,
     messages: mpsc::Sender<Message>,
     events: broadcast::Sender<claim::Event>,
     status: watch::Receiver<Status>,
@@ -128,7 +140,7 @@ impl Claimed {
         options: ClaimOptions,
         pulse: Pulse,
     ) -> Result<Self, ClaimError> {
-        let ClaimedConfig { mut lun, cluster, node, mode, peers, watch, early } = config;
+        let ClaimedConfig { mut lun, cluster, node, mode, peers, watch } = config;
         let (suspensions, notice) = Suspensions::new();
         lun.policy = Some(suspensions.policy());
         let Identity { name, isid } = lun.engine.identity.clone();
@@ -136,11 +148,7 @@ impl Claimed {
         let local = lun.slot.as_ref().map(|slot| Arc::new(LocalNode::new(slot, port.name.clone(), node)));
         let paths = Roaming::open(lun, options.wait_for_target).await?;
         let lun = paths.lun().clone();
-        if early {
-            lun.hold().await;
-        } else {
-            lun.fail(Cause::ClaimLost("the LUN has not been claimed yet".into())).await;
-        }
+        lun.fail(Cause::ClaimLost("the LUN has not been claimed yet".into())).await;
         let geometry = lun.geometry();
         let block_len = geometry.block_len;
         // Skip this size check if another node's reservation blocked READ CAPACITY, which leaves the size
@@ -148,7 +156,7 @@ impl Claimed {
         if options.layout == DiskLayout::LastMib && geometry.size > 0 {
             Layout::new(geometry.size / u64::from(block_len.max(1)), block_len)?;
         }
-        let (space_in, space) = watch::channel(Space::expected(&lun, options.layout, cluster).await);
+        let space = watch::Sender::new(Space::expected(&lun, options.layout, cluster).await);
         let machine = Machine::new(claim::Config { cluster, node, mode, block_len }).at(port).among(peers);
         let machine = machine.with_heartbeat(options.heartbeat).with_lease_timeout(options.lease_timeout);
         let (messages, inbox) = mpsc::channel(16);
@@ -160,17 +168,33 @@ impl Claimed {
             paths,
             options.clone(),
             suspensions,
-            (events.clone(), status_in, space_in),
-            early,
+            (events.clone(), status_in, space.clone()),
         );
         let steps = task.steps();
         let leases = task.leases();
+        let announcements = task.announcements();
         tasks::spawn(task.run(inbox, notice, watch));
         let (confirmed, heartbeat) = watch::channel(None);
         if options.heartbeat {
             tasks::spawn(heartbeat::run(lun.clone(), status.clone(), confirmed, leases.clone(), pulse));
         }
-        Ok(Self { lun, cluster, shared, local, space, messages, events, status, steps, heartbeat, leases })
+        Ok(Self {
+            lun,
+            cluster,
+            node,
+            shared,
+            layout: options.layout,
+            local,
+            space,
+            access: Arc::default(),
+            announcements,
+            messages,
+            events,
+            status,
+            steps,
+            heartbeat,
+            leases,
+        })
     }
 
     /// Claims the LUN and returns the epoch. Requests wait during the attempt.
@@ -190,6 +214,7 @@ impl Claimed {
     /// # Errors
     /// As for [`Claimed::acquire`].
     pub async fn take_over(&self, departure: EvictionProof) -> Result<u32, ClaimError> {
+        self.access.change(&[Part::Over], Part::None);
         let attempt = Attempt { departure: Some(departure), ..Attempt::default() };
         self.call(|reply| Message::Claim(attempt, reply)).await
     }
@@ -203,15 +228,6 @@ impl Claimed {
     /// is lost first.
     pub async fn park(&self) -> Result<(), ClaimError> {
         self.call(|reply| Message::Leave(None, reply)).await
-    }
-
-    /// Like [`Claimed::park`], but moves the reservation to `successor` if the target supports REGISTER AND
-    /// MOVE. The successor must call [`Claimed::acquire`] either way.
-    ///
-    /// # Errors
-    /// As for [`Claimed::park`].
-    pub async fn hand_over(&self, successor: Successor) -> Result<(), ClaimError> {
-        self.call(|reply| Message::Leave(Some(successor), reply)).await
     }
 
     /// Fences another node that shares the LUN. Once this succeeds, none of its writes can reach the LUN.
@@ -266,7 +282,7 @@ impl Claimed {
     /// The LUN's lock blocks.
     #[must_use]
     pub fn locks(&self) -> LockArea {
-        LockArea::new(self.lun.clone(), self.space.clone())
+        LockArea::new(self.lun.clone(), self.space.subscribe())
     }
 
     /// Whether the claim exposes the whole LUN. Until the claim is granted, this is a prediction made at
@@ -293,6 +309,29 @@ impl Claimed {
         self.lun.close().await;
     }
 
+    /// Passes a request to the LUN, which executes it only while the claim is valid.
+    fn submit_claimed(&self, io: Io) -> Answer {
+        let (space, mut geometry) = (*self.space.borrow(), self.lun.geometry());
+        let last_mib = geometry.size.saturating_sub(Layout::RESERVED_LEN);
+        if !space.held && space::reaches(&io, last_mib) {
+            // Defer the request until the claim is granted. Only then is it known whether the last MiB holds
+            // user data or claim metadata.
+            let this = self.clone();
+            return Box::pin(async move {
+                Space::held(&this.lun, &this.space.subscribe(), io.name()).await?;
+                this.submit_claimed(io).await
+            });
+        }
+        geometry.size = space.size(geometry.size);
+        match delivery::check(&io, &geometry) {
+            Ok(()) => self.lun.submit(io),
+            Err(cause) => {
+                let error = IoError { request: io.name(), outcome: Outcome::NotDone, cause };
+                Box::pin(async move { Err(error) })
+            }
+        }
+    }
+
     async fn call<T>(
         &self,
         build: impl FnOnce(oneshot::Sender<Result<T, ClaimError>>) -> Message,
@@ -314,25 +353,7 @@ impl BlockDevice for Claimed {
     }
 
     fn submit(&self, io: Io) -> Answer {
-        let (space, mut geometry) = (*self.space.borrow(), self.lun.geometry());
-        let last_mib = geometry.size.saturating_sub(Layout::RESERVED_LEN);
-        if !space.held && space::reaches(&io, last_mib) {
-            // Defer the request until the claim is granted. Only then is it known whether the last MiB holds
-            // user data or claim metadata.
-            let this = self.clone();
-            return Box::pin(async move {
-                Space::held(&this.lun, &this.space, io.name()).await?;
-                this.submit(io).await
-            });
-        }
-        geometry.size = space.size(geometry.size);
-        match delivery::check(&io, &geometry) {
-            Ok(()) => self.lun.submit(io),
-            Err(cause) => {
-                let error = IoError { request: io.name(), outcome: Outcome::NotDone, cause };
-                Box::pin(async move { Err(error) })
-            }
-        }
+        self.route(io)
     }
 
     fn extents(&self, range: Range<u64>) -> Option<ExtentsAnswer> {

@@ -36,7 +36,8 @@ pub trait SetDisk: Sync {
     /// Completes when this node has noticed that its claim is lost.
     fn lost(&self) -> impl Future<Output = ()> + Send;
 
-    /// Parks the disk if this node holds it. A disk that cannot be parked is left as by a crash.
+    /// Parks the disk if this node holds it, or else withdraws as its successor. A disk that cannot be parked is left
+    /// as by a crash.
     fn give_back(&self) -> impl Future<Output = ()> + Send;
 }
 

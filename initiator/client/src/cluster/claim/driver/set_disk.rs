@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::access::Part;
 use super::set::SetDisk;
 use super::task::Attempt;
 use super::{ClaimError, Claimed, local};
@@ -40,6 +41,8 @@ impl SetDisk for Claimed {
             // Parking waits for the predecessor's lease.
             let limit = self.predecessor_end().max(Instant::now()) + GIVE_BACK_LIMIT;
             drop(timeout_at(limit, self.park()).await);
+        } else if *self.access.part.borrow() != Part::None {
+            self.retract().await;
         }
     }
 }

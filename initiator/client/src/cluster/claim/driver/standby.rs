@@ -146,7 +146,7 @@ impl Claimed {
             });
             let least_epoch = role.least_epoch().await;
             let attempt =
-                self.attempt(Attempt { departure, layout: None, defers, silence, least_epoch }).await;
+                self.attempt(Attempt { departure, defers, silence, least_epoch, ..Attempt::default() }).await;
             let (holder, owner) = match attempt {
                 Err(ClaimError::Failed(Failure::Busy { holder })) => {
                     (holder, holder.filter(|&key| self.may_replace(key)))

@@ -5,12 +5,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunkeep_common::claim_format::Announcement;
 use lunkeep_common::scsi::Asc;
 use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use super::config::{ClaimError, ClaimOptions, Status, Step};
 use super::doubt::{SuspendCause, Suspension, Suspensions};
@@ -20,12 +21,16 @@ use super::metadata::Metadata;
 use super::space::Space;
 use crate::block::delivery::ClaimKind;
 use crate::block::{BlockDevice as _, Cause, Event as DeviceEvent, Lun, Roaming};
+use crate::cluster::claim::machine::{Admission, Expectation};
 use crate::cluster::claim::{
-    Answer, Command, CommandId, DiskLayout, Event, EvictionProof, Failure, Layout, Machine, Phase,
-    Registrations, Successor,
+    Answer, Command, CommandId, DiskLayout, Event, EvictionProof, Failure, Layout, Machine, NodeId, Phase,
+    Registrations,
 };
 use crate::iscsi::engine::close_and_drain;
 use crate::limits::STANDARD_LEASE_TIMEOUT;
+
+/// The interval between checks of the reservation while a successor is admitted, whose I/O may be waiting.
+const ADMITTED_WATCH: Duration = Duration::from_millis(5);
 
 type Reply<T> = oneshot::Sender<Result<T, ClaimError>>;
 
@@ -41,13 +46,16 @@ pub(super) struct Attempt {
     pub(super) silence: Option<Silence>,
     /// See [`Machine::require_epoch`].
     pub(super) least_epoch: u32,
+    /// See [`Machine::succeed`].
+    pub(super) succeeds: Option<Expectation>,
 }
 
 /// A message from a handle to the task.
 pub(super) enum Message {
     Claim(Attempt, Reply<u32>),
-    Leave(Option<Successor>, Reply<()>),
+    Leave(Option<NodeId>, Reply<()>),
     Fence(EvictionProof, Reply<()>),
+    Admission(Admission),
 }
 
 /// An optional pending future.
@@ -66,6 +74,7 @@ pub(super) struct Task {
     last_seen: u64,
     events: broadcast::Sender<Event>,
     status: watch::Sender<Status>,
+    announcements: watch::Sender<Vec<Announcement>>,
     /// The command in flight.
     running: Slot<(CommandId, Command, Option<Answer>)>,
     /// What PRGENERATION must be in the answer to the command in flight, if the old owner stayed silent.
@@ -81,10 +90,7 @@ pub(super) struct Task {
     /// Whether this task has tried to claim the LUN before. If so, a shared claim needs a new incarnation
     /// number in its reservation key.
     claimed_before: bool,
-    /// I/O requests are being queued until the first claim is granted (`ClaimedConfig::early`). None has been
-    /// sent yet.
-    early: bool,
-    leaving: Option<(Option<Successor>, Reply<()>)>,
+    leaving: Option<(Option<NodeId>, Reply<()>)>,
     /// The replies to the state machine's pending fences, in the same order.
     fences: VecDeque<Reply<()>>,
 }
@@ -96,7 +102,6 @@ impl Task {
         options: ClaimOptions,
         suspensions: Suspensions,
         (events, status, space): (broadcast::Sender<Event>, watch::Sender<Status>, watch::Sender<Space>),
-        early: bool,
     ) -> Self {
         let lun = paths.lun().clone();
         paths.target_port().into_iter().for_each(|port| machine.set_target_port(port));
@@ -112,6 +117,7 @@ impl Task {
             last_seen: 0,
             events,
             status,
+            announcements: watch::Sender::default(),
             running: None,
             expected_generation: None,
             began: ("", Instant::now()),
@@ -120,7 +126,6 @@ impl Task {
             draining: None,
             claiming: None,
             claimed_before: false,
-            early,
             leaving: None,
             fences: VecDeque::new(),
         }
@@ -129,6 +134,10 @@ impl Task {
     /// Returns a shared handle to the list of commands that the latest claim attempt sent.
     pub(super) fn steps(&self) -> Arc<Mutex<Vec<Step>>> {
         self.steps.clone()
+    }
+
+    pub(super) fn announcements(&self) -> watch::Receiver<Vec<Announcement>> {
+        self.announcements.subscribe()
     }
 
     pub(super) fn leases(&self) -> Arc<Leases> {
@@ -202,6 +211,7 @@ impl Task {
                     _ => {}
                 },
                 _ = watch.tick() => self.check_claim(),
+                () = sleep(ADMITTED_WATCH), if self.machine.admits() => self.machine.watch(),
             }
         }
     }
@@ -332,6 +342,7 @@ impl Task {
                     drop(reply.send(Err(ClaimError::Phase(phase))));
                 }
             }
+            Message::Admission(admission) => self.machine.set_admission(admission),
             Message::Fence(departure, reply) => match self.machine.fence(&departure) {
                 Ok(()) => self.fences.push_back(reply),
                 Err(phase) => drop(reply.send(Err(ClaimError::Phase(phase)))),
@@ -341,12 +352,8 @@ impl Task {
 
     /// Starts draining the outstanding I/O requests. New requests are queued.
     fn start_drain(&mut self) {
-        let (lun, early) = (self.lun.clone(), self.early);
-        self.draining = Some(Box::pin(async move {
-            if !early {
-                lun.drain().await;
-            }
-        }));
+        let lun = self.lun.clone();
+        self.draining = Some(Box::pin(async move { lun.drain().await }));
     }
 
     /// Starts acquiring or parking the claim, now that all outstanding I/O has completed.
@@ -373,6 +380,9 @@ impl Task {
                     if attempt.defers {
                         self.machine.defer_to_contenders();
                     }
+                    if let Some(expectation) = attempt.succeeds {
+                        self.machine.succeed(expectation);
+                    }
                     self.machine.require_epoch(attempt.least_epoch);
                     self.steps.lock().clear();
                     self.leases.begin_attempt(attempt.silence);
@@ -383,8 +393,7 @@ impl Task {
                 }
             }
             (Phase::Owned, _, Some((successor, _))) => {
-                let successor = successor.clone();
-                if self.machine.park(successor).is_ok() {
+                if self.machine.park(*successor).is_ok() {
                     self.machine.drained();
                 }
             }
@@ -416,7 +425,6 @@ impl Task {
             }
             match &event {
                 Event::Owned { .. } | Event::Resumed => {
-                    self.early = false;
                     let permit = self.machine.permits().permit();
                     self.lun.resume_while(self.suspensions.io_gate(permit, self.last_seen)).await;
                     if self.draining.is_none() {
@@ -424,7 +432,6 @@ impl Task {
                     }
                 }
                 Event::Suspended => self.lun.hold().await,
-                Event::Failed(_) if self.early => self.lun.hold().await,
                 Event::Failed(failure) => self.fail(failure.to_string()).await,
                 Event::Lost(loss) => self.fail(loss.to_string()).await,
                 Event::Parked { .. } => self.fail("this node has released the claim".into()).await,
@@ -473,6 +480,9 @@ impl Task {
     fn show(&self) {
         let status = Status::of(&self.machine);
         self.status.send_if_modified(|shown| std::mem::replace(shown, status) != status);
+        if *self.announcements.borrow() != self.machine.announcements() {
+            self.announcements.send_replace(self.machine.announcements().to_vec());
+        }
     }
 
     async fn fail(&mut self, why: String) {

@@ -2,7 +2,7 @@
 
 use lunkeep_common::claim_format::{ClaimKey, KeyKind};
 use lunkeep_common::scsi::cdb::{Cdb, CompareAndWrite};
-use lunkeep_common::scsi::persistent::{BasicList, Key, RegisterAndMoveList};
+use lunkeep_common::scsi::persistent::{BasicList, Key};
 use lunkeep_common::scsi::{Asc, SenseKey, Status};
 
 use crate::cluster::claim::{Answer, Command, Registrations};
@@ -54,8 +54,7 @@ pub fn request(command: &Command, record: RecordPlace) -> Result<Option<Request>
         | Command::Reserve { .. }
         | Command::PreemptAndAbort { .. }
         | Command::Preempt { .. }
-        | Command::ReplaceLost { .. }
-        | Command::RegisterAndMove { .. } => match reserve_out(command) {
+        | Command::ReplaceLost { .. } => match reserve_out(command) {
             Some(out) => out.request(),
             None => return Ok(None),
         },
@@ -82,16 +81,6 @@ fn reserve_out(command: &Command) -> Option<PersistentReserveOut> {
         Command::Preempt { own, victim, kind } => PersistentReserveOut::Preempt(plain(*own, *victim), *kind),
         Command::ReplaceLost { key, kind } => {
             PersistentReserveOut::ReplaceLostReservation(list(Key(0), *key), *kind)
-        }
-        Command::RegisterAndMove { own, new, to, relative_target_port } => {
-            PersistentReserveOut::RegisterAndMove(RegisterAndMoveList {
-                key: *own,
-                service_action_key: *new,
-                unregister: true,
-                activate_persist: true,
-                relative_target_port: *relative_target_port,
-                transport_id: to.clone(),
-            })
         }
         Command::TestUnitReady
         | Command::ReportCapabilities

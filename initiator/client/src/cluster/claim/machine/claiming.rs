@@ -5,6 +5,7 @@ use lunkeep_common::scsi::persistent::{Key, ReservationType};
 
 use super::command::{Answer, Command};
 use super::event::{Event, Failure};
+use super::handover::Standing;
 use super::layout::{Basis, DiskLayout, RecordSite};
 use super::state::{Attempt, Machine, Mode, Phase, Step};
 use super::view::{Holder, View};
@@ -205,6 +206,10 @@ impl Machine {
         if view.namesake().is_some_and(|namesake| self.attempt.proof != Some(namesake.key)) {
             return self.withdraw(busy(view));
         }
+        if self.attempt.succeeds.is_some_and(|expected| expected.standing(view, self.key) != Standing::Handed)
+        {
+            return self.withdraw(Failure::PassedOver { now: view.holder_key() });
+        }
         if self.attempt.defers && self.key.is_none() && self.has_contender(view) {
             return self.withdraw(Failure::LostRace { now: view.holder_key() });
         }
@@ -282,8 +287,12 @@ impl Machine {
         let known = self.known(view, key);
         // The reservation is ours only if its initiator port matches as well as the node number in its key.
         // Another initiator with our node number may have the same key.
-        let own = view.is_ours() && known.is_some_and(|known| known.node == self.config.node);
-        if own {
+        // A handed key names the successor, but is registered for the port of the node that has left.
+        let is_own_key = |known: ClaimKey| match known.kind {
+            KeyKind::Handed => self.may_take(view, key),
+            _ => known.node == self.config.node,
+        };
+        if view.is_ours() && known.is_some_and(is_own_key) {
             self.attempt.inherited = Some(key);
         } else if self.may_take(view, key) {
             self.attempt.taken = Some(key);
@@ -294,7 +303,8 @@ impl Machine {
             });
         }
         self.attempt.holder = Some(key);
-        self.attempt.displaces |= known.is_none_or(|known| known.kind != KeyKind::Parked);
+        let is_parked = known.is_some_and(|known| known.kind == KeyKind::Parked);
+        self.attempt.displaces |= !is_parked && self.attempt.succeeds.is_none();
         match known {
             Some(known) => self.register(if known.kind == KeyKind::Shared { 0 } else { known.epoch }),
             // The holder's key is not from this cluster, so it contains no usable epoch. Read the last epoch
@@ -328,6 +338,9 @@ impl Machine {
 
     fn may_take(&self, view: &View, key: Key) -> bool {
         let Attempt { proof, directly, .. } = self.attempt;
+        if let Some(expected) = self.attempt.succeeds {
+            return expected.standing(view, self.key) == Standing::Handed;
+        }
         // Always allow preempting a reservation that this node made earlier through another target port.
         if view.is_held_elsewhere()
             && self.known(view, key).is_some_and(|known| known.node == self.config.node)
@@ -404,7 +417,7 @@ impl Machine {
             self.attempt.taken = Some(key);
             if Some(key) != self.key {
                 self.attempt.holder = Some(key);
-                self.attempt.displaces |= !self.is_parked(key);
+                self.attempt.displaces |= !self.is_parked(key) && self.attempt.succeeds.is_none();
             }
             self.preempt(Step::Win, key);
         } else {

@@ -1,7 +1,7 @@
 //! The commands that the machine issues, and their results.
 
 use lunkeep_common::scsi::Asc;
-use lunkeep_common::scsi::persistent::{Capabilities, Key, ReservationType, TransportId};
+use lunkeep_common::scsi::persistent::{Capabilities, Key, ReservationType};
 
 use super::view::Registrations;
 use crate::cluster::keys::{ClaimKey, KeyKind};
@@ -65,17 +65,6 @@ pub enum Command {
         /// The reservation type.
         kind: ReservationType,
     },
-    /// REGISTER AND MOVE, with APTPL and UNREG.
-    RegisterAndMove {
-        /// The current key.
-        own: Key,
-        /// The key to register for the destination.
-        new: Key,
-        /// The destination initiator port.
-        to: TransportId,
-        /// The destination's relative target port.
-        relative_target_port: u16,
-    },
     /// LOGICAL UNIT RESET.
     LogicalUnitReset,
     /// Reads the claim record at [`Machine::record_site`](super::Machine::record_site). Yields
@@ -101,14 +90,13 @@ impl Command {
                 | Self::ChangeKey { .. }
                 | Self::PreemptAndAbort { .. }
                 | Self::Preempt { .. }
-                | Self::RegisterAndMove { .. }
         )
     }
 
-    /// Whether the command leaves a key that any node may take without waiting.
+    /// Whether the command leaves a key that the next owner takes without waiting.
     pub(crate) fn parks(&self) -> bool {
-        let (Self::ChangeKey { new, .. } | Self::RegisterAndMove { new, .. }) = self else { return false };
-        ClaimKey::of(*new).is_some_and(|key| key.kind == KeyKind::Parked)
+        let Self::ChangeKey { new, .. } = self else { return false };
+        ClaimKey::of(*new).is_some_and(|key| matches!(key.kind, KeyKind::Parked | KeyKind::Handed))
     }
 
     /// A one-word label for the step of a claim that the command belongs to.
@@ -123,7 +111,7 @@ impl Command {
             | Self::ReplaceLost { .. }
             | Self::LogicalUnitReset => "fence",
             Self::ReadRecord | Self::WriteRecord { .. } => "record",
-            Self::RegisterAndMove { .. } | Self::Flush => "leave",
+            Self::Flush => "leave",
         }
     }
 }

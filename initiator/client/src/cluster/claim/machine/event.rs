@@ -48,8 +48,8 @@ pub enum Event {
 
 /// Describes the LUN's current holder.
 fn held(key: Key) -> String {
-    let parked = ClaimKey::of(key).is_some_and(|known| known.kind == KeyKind::Parked);
-    format!("it {} {}", if parked { "was" } else { "is used by" }, who(key))
+    let left = ClaimKey::of(key).is_some_and(|known| matches!(known.kind, KeyKind::Parked | KeyKind::Handed));
+    format!("it {} {}", if left { "was" } else { "is used by" }, who(key))
 }
 
 /// Why a claim attempt failed.
@@ -71,6 +71,24 @@ pub enum Failure {
         /// The current holder's key, if known.
         now: Option<Key>,
     },
+    /// A successor found no owner to succeed.
+    #[error("no node of this cluster has it exclusively, so there is none to hand it over")]
+    NoOwner,
+    /// A successor cannot get the LUN as its owner had it.
+    #[error(
+        "it was not handed over, because {}",
+        now.map_or_else(|| "its owner has called the handover off".to_owned(), held)
+    )]
+    PassedOver {
+        /// The key that holds the LUN now, unless it is still the owner's.
+        now: Option<Key>,
+    },
+    /// A successor has waited too long for a sign of life from the owner.
+    #[error("it was not handed over, because its owner or the target has stopped responding")]
+    OwnerSilent,
+    /// The LUN was reverted or replaced while a successor waited for it.
+    #[error("it was not handed over, because its content was replaced")]
+    ContentReplaced,
     /// The claim record cannot be used.
     #[error(transparent)]
     Record(#[from] RecordError),

@@ -1,24 +1,26 @@
-//! Gives up a claim. Flushes the LUN, and then either marks the reservation key as unused (parks it) or moves
-//! the reservation to the next owner.
+//! Gives up a claim. Flushes the LUN, and then changes the reservation key, either to a parked key that any node
+//! may take, or to one that names the successor.
 
 use lunkeep_common::scsi::persistent::Key;
 
 use super::command::{Answer, Command};
 use super::event::{Event, Loss};
 use super::state::{Machine, Phase, Step};
+use super::view::View;
 use crate::cluster::keys::{ClaimKey, KeyKind};
+use crate::limits::CLAIM_TIDIED_MAX;
 
 impl Machine {
     pub(super) fn leaving(&mut self, step: Step, answer: Answer) {
         match (step, answer) {
             (_, Answer::InformationLost) => self.lose(Loss::ReservationGone),
+            // A conflict may only mean that the successor has changed its key meanwhile.
+            (Step::Dismiss, Answer::Good | Answer::Conflict) => self.look_for_successors(),
             (_, Answer::Conflict) => self.lose(Loss::Preempted { by: None }),
-            (Step::Flush, Answer::Good) => self.park_or_move(),
-            (Step::Park | Step::Move, Answer::Good) => self.left(),
-            (Step::Move, Answer::NotSupported | Answer::Failed(_)) => {
-                self.successor = None;
-                self.park_or_move();
-            }
+            (Step::Flush, Answer::Good) if self.successor.is_some() || self.is_shared() => self.leave_key(),
+            (Step::Flush, Answer::Good) => self.look_for_successors(),
+            (Step::DismissLook, Answer::Status(status)) => self.dismiss_or_park(&self.view(&status)),
+            (Step::Park, Answer::Good) => self.left(),
             (Step::ParkLook, Answer::Status(status)) => {
                 let view = self.view(&status);
                 // Test for our active key before its unused (parked) form, because both can be registered. A
@@ -36,23 +38,37 @@ impl Machine {
         }
     }
 
-    /// The reservation key that marks the LUN as given up (parked) and free for the next owner.
-    fn parked_key(&self) -> Option<Key> {
-        let node = self.successor.as_ref().map_or(self.config.node, |successor| successor.node);
-        let cluster = self.config.cluster;
-        self.key.map(|_| {
-            ClaimKey { cluster, node, kind: KeyKind::Parked, epoch: self.epoch }.key_with(self.flags)
-        })
+    fn look_for_successors(&mut self) {
+        self.send(Step::DismissLook, Command::ReadFullStatus);
     }
 
-    fn park_or_move(&mut self) {
-        let (Some(own), Some(new)) = (self.key, self.parked_key()) else { return };
-        match self.successor.clone() {
-            Some(to) => {
-                let (to, relative_target_port) = (to.port, to.relative_target_port);
-                self.send(Step::Move, Command::RegisterAndMove { own, new, to, relative_target_port });
-            }
-            None => self.send(Step::Park, Command::ChangeKey { own, new }),
+    /// A successor that is still announced would take the parked LUN for handed over.
+    fn dismiss_or_park(&mut self, view: &View) {
+        if !self.holds(view) {
+            return self.lose_to(view);
+        }
+        let Some(command) = self.dismissal(view) else { return self.leave_key() };
+        self.dismissals += 1;
+        if self.dismissals > CLAIM_TIDIED_MAX {
+            self.park_failed("other nodes keep announcing themselves as successors".into());
+        } else {
+            self.send(Step::Dismiss, command);
+        }
+    }
+
+    /// The reservation key that the owner leaves on the LUN.
+    fn parked_key(&self) -> Option<Key> {
+        let (node, kind) = match self.successor {
+            Some(successor) => (successor, KeyKind::Handed),
+            None => (self.config.node, KeyKind::Parked),
+        };
+        let cluster = self.config.cluster;
+        self.key.map(|_| ClaimKey { cluster, node, kind, epoch: self.epoch }.key_with(self.flags))
+    }
+
+    fn leave_key(&mut self) {
+        if let (Some(own), Some(new)) = (self.key, self.parked_key()) {
+            self.send(Step::Park, Command::ChangeKey { own, new });
         }
     }
 

@@ -4,13 +4,15 @@ use std::collections::VecDeque;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
+use lunkeep_common::claim_format::Announcement;
 use lunkeep_common::name::InitiatorPort;
 use lunkeep_common::scsi::Asc;
-use lunkeep_common::scsi::persistent::{Key, ReservationType, TransportId};
+use lunkeep_common::scsi::persistent::{Key, ReservationType};
 
 use super::command::{Answer, Command, CommandId};
 use super::event::{Event, Failure, Loss};
 use super::failover::Path;
+use super::handover::{Admission, Expectation};
 use super::layout::{DiskLayout, RecordSite};
 use super::permit::PermitGate;
 use super::predecessor::Predecessor;
@@ -118,6 +120,7 @@ pub(super) enum Step {
     Withdraw,
     Watch,
     RestateLease,
+    TendSuccessors,
     VerifyReady,
     VerifyLook,
     Fence,
@@ -126,8 +129,9 @@ pub(super) enum Step {
     FailoverLook,
     Failover,
     Flush,
+    DismissLook,
+    Dismiss,
     Park,
-    Move,
     ParkLook,
 }
 
@@ -140,6 +144,8 @@ pub(super) struct Attempt {
     pub(super) directly: bool,
     /// See [`Machine::defer_to_contenders`].
     pub(super) defers: bool,
+    /// See [`Machine::succeed`].
+    pub(super) succeeds: Option<Expectation>,
     /// The holder to preempt: its key, zero for all registrants, or `None` if there is none.
     pub(super) taken: Option<Key>,
     /// Set if registering alone may make this nexus a holder of the existing reservation. Contains the
@@ -178,17 +184,6 @@ struct Fence {
     registered: Key,
 }
 
-/// The node that a claim is handed over to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Successor {
-    /// The successor's node number.
-    pub node: NodeId,
-    /// Its initiator port.
-    pub port: TransportId,
-    /// Relative identifier of the target port that it uses.
-    pub relative_target_port: u16,
-}
-
 /// The claim of one node on one LUN, over one session.
 #[derive(Debug)]
 pub struct Machine {
@@ -215,7 +210,14 @@ pub struct Machine {
     /// The target has passed the capability checks.
     pub(super) fit: bool,
     pub(super) drained: bool,
-    pub(super) successor: Option<Successor>,
+    /// The node for which the claim is being parked.
+    pub(super) successor: Option<NodeId>,
+    pub(super) admission: Admission,
+    /// The claim's reservation may have been changed to Write Exclusive for a successor.
+    pub(super) has_admitted: bool,
+    pub(super) announcements: Vec<Announcement>,
+    /// The commands that the present parking has sent to dismiss successors.
+    pub(super) dismissals: usize,
     /// In a shared claim, the pending fences. Only the first is in progress, so the response to one fence is
     /// never taken for the result of another.
     fences: VecDeque<Fence>,
@@ -250,6 +252,10 @@ impl Machine {
             fit: false,
             drained: false,
             successor: None,
+            admission: Admission::Ignore,
+            has_admitted: false,
+            announcements: Vec::new(),
+            dismissals: 0,
             fences: VecDeque::new(),
             connected: true,
             queued: None,
@@ -384,6 +390,9 @@ impl Machine {
         self.key = None;
         self.path.reset();
         self.fences.clear();
+        self.admission = Admission::Ignore;
+        self.has_admitted = false;
+        self.announcements.clear();
         self.attempt = Attempt { proof, directly, ..Attempt::default() };
         self.send(Step::Ready, Command::TestUnitReady);
         Ok(())
@@ -416,13 +425,11 @@ impl Machine {
 
     /// Starts parking the claim, and emits [`Event::Drain`].
     ///
-    /// With a successor, the reservation is moved to its port if the target supports REGISTER AND MOVE.
-    /// Otherwise the next owner preempts the parked key. Either way the next owner calls
-    /// [`Machine::acquire`].
+    /// With a successor, the key that is left names that node, and no other takes it without waiting.
     ///
     /// # Errors
     /// Returns the current phase unless it is [`Phase::Owned`].
-    pub fn park(&mut self, successor: Option<Successor>) -> Result<(), Phase> {
+    pub fn park(&mut self, successor: Option<NodeId>) -> Result<(), Phase> {
         if self.phase != Phase::Owned {
             return Err(self.phase);
         }
@@ -431,6 +438,7 @@ impl Machine {
         self.rest();
         self.drained = false;
         self.successor = successor;
+        self.dismissals = 0;
         self.events.push_back(Event::Drain);
         Ok(())
     }
@@ -577,7 +585,7 @@ impl Machine {
                 let view = self.view(&status);
                 if self.holds(&view) {
                     self.events.push_back(Event::StillOurs);
-                    self.send_pending_fence();
+                    if self.is_shared() { self.send_pending_fence() } else { self.tend_successors(&view) }
                 } else {
                     self.lose_to(&view);
                 }
@@ -589,6 +597,7 @@ impl Machine {
                 }
                 self.send(Step::Watch, Command::ReadFullStatus);
             }
+            (Step::TendSuccessors, Answer::Good) => self.send(Step::Watch, Command::ReadFullStatus),
             (Step::VerifyReady, _) => self.send(Step::VerifyLook, Command::ReadFullStatus),
             (Step::VerifyLook, Answer::Status(status)) => {
                 let view = self.view(&status);
@@ -648,7 +657,9 @@ impl Machine {
     }
 
     pub(super) fn holds(&self, view: &View) -> bool {
-        self.key.is_some_and(|key| view.holds(key, self.config.mode.kind()))
+        let Some(key) = self.key else { return false };
+        view.holds(key, self.config.mode.kind())
+            || self.has_admitted && view.holds(key, ReservationType::WriteExclusive)
     }
 
     pub(super) fn send(&mut self, step: Step, command: Command) {

@@ -52,7 +52,6 @@ struct Unit {
     flushes: u32,
     /// Injected results for the next commands.
     instead: Vec<Answer>,
-    cannot_move: bool,
     good_for_nobody: bool,
 }
 
@@ -124,18 +123,6 @@ impl Unit {
             }
             Command::PreemptAndAbort { own, victim, kind } | Command::Preempt { own, victim, kind } => {
                 self.preempt(node, *own, *victim, *kind)
-            }
-            Command::RegisterAndMove { .. } if self.cannot_move => Answer::NotSupported,
-            Command::RegisterAndMove { own, new, to, .. } => {
-                let TransportId::Port(to) = to else { return Answer::Conflict };
-                let to = u16::from(to.isid.0[5]);
-                if mine != Some(*own) {
-                    return Answer::Conflict;
-                }
-                self.registered.remove(&node);
-                self.registered.insert(to, *new);
-                self.held = self.held.map(|(_, kind)| (Some(to), kind));
-                Answer::Good
             }
             Command::LogicalUnitReset => {
                 self.resets += 1;
@@ -442,23 +429,6 @@ fn giving_up_a_claim_succeeds_despite_a_lost_scsi_response() {
         owner.connected();
         let key = key(1, KeyKind::Parked, 1);
         assert_eq!(bench.run(&mut owner), [Event::Drain, Event::Parked { key }]);
-    }
-}
-
-#[test]
-fn handover_works_with_and_without_register_and_move() {
-    for cannot_move in [false, true] {
-        let mut bench = Bench::new();
-        let mut owner = bench.owner(1);
-        bench.unit.cannot_move = cannot_move;
-        let successor = Successor { node: id(2), port: TransportId::Port(port(2)), relative_target_port: 1 };
-        owner.park(Some(successor)).unwrap();
-        owner.drained();
-        let node = if cannot_move { 1 } else { 2 };
-        let key = key(node, KeyKind::Parked, 1);
-        assert_eq!(bench.run(&mut owner), [Event::Drain, Event::Parked { key }]);
-        assert_eq!(bench.unit.held, Some((Some(node), KIND)));
-        assert_eq!(bench.owner(2).phase(), Phase::Owned);
     }
 }
 
