@@ -25,6 +25,7 @@ mod node;
 mod output;
 mod place;
 mod pr;
+mod qemu;
 mod read;
 mod signals;
 mod size;
@@ -125,6 +126,9 @@ enum Command {
     /// Helper that provides a claimed LUN as a block device.
     #[command(hide = true)]
     Device(block_device::Arguments),
+    /// Helper that runs, stops and migrates the guest of a `qemu` resource.
+    #[command(hide = true)]
+    Qemu(qemu::Arguments),
 }
 
 impl Command {
@@ -136,6 +140,7 @@ impl Command {
             Self::Claim(arguments) => arguments.serves(),
             Self::Lock(arguments) => !arguments.list,
             Self::Node(arguments) => !arguments.check,
+            Self::Qemu(arguments) => arguments.supervises(),
             _ => false,
         }
     }
@@ -182,6 +187,8 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         // The benchmark's sessions never wait for each other, so a second thread would only add context
         // switches.
         Command::Bench(_) => tokio::runtime::Builder::new_current_thread(),
+        // A migrating guest is paused while these processes start and exit, and threads would prolong that.
+        Command::Qemu(_) => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
     // An export and its session pass each batch back and forth, which costs a wake-up between threads.
@@ -200,6 +207,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Command::DemoNode(arguments) => return demo::node::run(&arguments).await,
             Command::Discover(arguments) => discover::run(&arguments).await,
             Command::Device(arguments) => block_device::run(&arguments).await,
+            Command::Qemu(arguments) => qemu::run(&arguments).await,
             Command::Info(arguments) => info::run(&arguments).await,
             Command::Conformance(arguments) => conformance::run(&arguments).await,
             Command::Pr(arguments) => pr::run(&arguments).await,
