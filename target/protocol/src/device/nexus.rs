@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use lunkeep_common::name::{InitiatorPort, TargetPort};
+use lunkeep_common::name::{InitiatorPort, Isid, TargetPort};
 
 /// A target port that a logical unit can be reached through.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -22,6 +22,13 @@ pub struct Nexus {
     pub target: TargetPort,
     /// Relative target port identifier of `target`, 1 to 65535 (SPC-4 §7.8.6.8).
     pub relative_target_port: u16,
+}
+
+impl Nexus {
+    /// Whether the initiator port stands for all logins of its name.
+    pub(super) fn is_shared_port(&self) -> bool {
+        self.initiator.isid == Isid::SHARED
+    }
 }
 
 impl Clone for Nexus {

@@ -91,6 +91,7 @@ pub struct LogicalUnit {
     lost: lost_writes::LostWrites,
     pub(super) orphans: orphans::Orphans,
     pub(super) reservations: Reservations,
+    pub(super) migrations: shared_port::Migrations,
     pub(super) copies: CopyRecords,
     /// The abort generation, incremented by each attach and task set abort.
     pub(super) aborts: u64,
@@ -120,6 +121,7 @@ impl LogicalUnit {
             lost: lost_writes::LostWrites::default(),
             orphans: orphans::Orphans::default(),
             reservations: Reservations::default(),
+            migrations: shared_port::Migrations::default(),
             copies: CopyRecords::default(),
             aborts: 0,
             tokens: Tokens::default(),
@@ -167,6 +169,7 @@ impl LogicalUnit {
                 .for_each(|write| self.orphans.adopt(write.task, id, attached.nexus.clone()));
         }
         self.reservations.nexus_lost(id);
+        self.migrations.nexus_lost(id);
         self.lost.paths.remove(&id);
         self.state.preventing.remove(&id);
         self.copies.forget(id);
@@ -525,6 +528,9 @@ impl LogicalUnit {
             claims,
         };
         let outcome = commands::dispatch(&context, cdb);
+        if *rule == ReservationRule::PersistentIn {
+            self.migrations.reservations_read(command.nexus, &nexus.initiator);
+        }
         if let Cdb::ReceiveCopyStatus { list_identifier, .. } = cdb {
             self.copies.status_reported(command.nexus, list_identifier);
         }

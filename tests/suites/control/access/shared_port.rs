@@ -8,6 +8,7 @@ const GOOD: u8 = 0x00;
 const CONFLICT: u8 = 0x18;
 const REGISTER: u8 = 0;
 const RESERVE: u8 = 1;
+const PREEMPT: u8 = 4;
 const PREEMPT_AND_ABORT: u8 = 5;
 
 fn ready(served: &Served, name: &str, isid: u8) -> Peer {
@@ -49,6 +50,27 @@ fn logins_of_a_name_share_their_registration_and_their_fence() {
     }
     assert_eq!(write_status(&mut ready(&served, A, 5)), CONFLICT);
     assert_eq!(other.read_blocks(0, 8, 1, 512).data, [0; 512]);
+}
+
+#[test]
+fn guest_migrates_with_its_reservation_unless_it_is_fenced() {
+    let served = serve("one_port_per_name = true", &[]);
+    let mut source = ready(&served, A, 2);
+    let mut other = ready(&served, B, 2);
+    reserve(&mut source);
+    let mut destination = ready(&served, A, 3);
+    assert_eq!(destination.reserve_out(0, REGISTER, 0, 1, 0), GOOD);
+    assert_eq!(destination.reserve_out(0, PREEMPT, 1, 1, 0), GOOD);
+    source.logout();
+    assert_eq!(write_status(&mut destination), GOOD);
+    assert_eq!(write_status(&mut other), CONFLICT);
+
+    assert_eq!(other.reserve_out(0, REGISTER, 0, 2, 0), GOOD);
+    assert_eq!(other.reserve_out(0, PREEMPT_AND_ABORT, 2, 1, 0), GOOD);
+    let mut next = ready(&served, A, 4);
+    assert_eq!(next.reserve_out(0, REGISTER, 0, 1, 0), CONFLICT);
+    assert_eq!(next.reserve_out(0, PREEMPT, 1, 1, 0), CONFLICT);
+    assert_eq!(write_status(&mut next), CONFLICT);
 }
 
 #[test]

@@ -243,6 +243,8 @@ impl LogicalUnit {
     }
 
     fn activate(&mut self, recording: Recording) {
+        let old = self.reservations.record();
+        self.migrations.record_changed(old, &recording.next.record, &recording.attentions);
         self.reservations.gate = recording.next;
         self.reservations.suspect &= !recording.persists;
         for (nexus, asc) in recording.attentions {
@@ -308,13 +310,16 @@ impl LogicalUnit {
         task: TaskId,
         id: NexusId,
         rule: ReservationRule,
-        request: Request,
+        mut request: Request,
     ) -> Step {
         let Some(nexus) = self.nexuses.get(&id).map(|attached| attached.nexus.clone()) else {
             return Step::Aborted;
         };
         if matches!(&request, Request::Out(out) if self.claims.check(out).is_err()) {
             self.claims.rejected = Some(nexus.initiator.clone());
+        }
+        if let Request::Out(out) = &mut request {
+            self.follow_migration(id, &nexus, out);
         }
         if self.reservations.heartbeat(&nexus, &request) {
             return Step::Done(Completion::good());
@@ -538,6 +543,10 @@ impl LogicalUnit {
             Request::Follow(followed) => Ok(Decided::follow(followed)),
             Request::Out(out) => {
                 self.claims.check(out).map_err(Completion::check_condition)?;
+                // Checked here and not on arrival, because the command may have waited for the fence.
+                if self.would_lift_fence(*id, nexus, out) {
+                    return Err(Completion::conflict());
+                }
                 let known: Vec<_> =
                     if names_device(out) { self.attentions.initiators().collect() } else { Vec::new() };
                 let world = PrContext { ports: self.ports(), known: &known };

@@ -76,6 +76,9 @@ pub fn apply(record: &Record, world: PrContext<'_>, nexus: &Nexus, out: &PrOut) 
         return Err(Sense::new(SenseKey::DataProtect, Asc::PERSISTENT_RESERVATION_INFORMATION_LOST).into());
     }
     let mut change = match (out.action, &out.parameters) {
+        // SPC-4 §5.13.7 would refuse REGISTER, and let REGISTER AND IGNORE EXISTING KEY turn APTPL off. But the
+        // sender may be a new login, which cannot know that it is registered; see `unit::shared_port`.
+        _ if out.repeats_shared_registration(record, nexus) => Ok(Change::to(record.clone())),
         (Register, Parameters::Basic(list)) => {
             let expected = record.key_of(nexus).unwrap_or_default();
             if list.key != expected {

@@ -11,7 +11,8 @@ use super::request::PrOut;
 /// The effect of a PREEMPT, which depends on the reservation and on the service action key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Plan {
-    /// Remove all registrations with the preempted key, including the sender's. The reservation is unchanged.
+    /// Remove all registrations with the preempted key, normally including the sender's. The reservation is
+    /// unchanged.
     RemoveMatching,
     /// Like `RemoveMatching`, but keep the sender, which is a holder of an all-registrants reservation.
     RemoveMatchingOthers,
@@ -26,7 +27,10 @@ pub(super) fn preempt(record: &Record, nexus: &Nexus, out: &PrOut, abort: bool) 
     let plan = plan(record, victim)?;
     let everyone = plan == Plan::TakeOverFromAll;
     let matches = |nexus: &Nexus| everyone || record.key_of(nexus) == Some(victim);
-    let keeps_own = plan != Plan::RemoveMatching;
+    // A migrating guest preempts its own key to unregister its old login, and on a shared port that would
+    // unregister the new login too; see `unit::shared_port`.
+    let may_be_migration = nexus.is_shared_port() && !abort;
+    let keeps_own = plan != Plan::RemoveMatching || may_be_migration;
 
     let mut change = Change::to(record.clone());
     change.record.registrations.retain(|other, _| !matches(other) || keeps_own && other == nexus);

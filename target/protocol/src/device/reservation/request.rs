@@ -5,6 +5,9 @@ use lunkeep_common::scsi::persistent::{
 };
 use lunkeep_common::scsi::{Asc, Sense};
 
+use super::super::nexus::Nexus;
+use super::record::Record;
+
 /// PERSISTENT RESERVE OUT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrOut {
@@ -61,6 +64,23 @@ impl PrOut {
             Parameters::Move(list) => list.service_action_key,
             Parameters::Basic(list) => list.service_action_key,
         }
+    }
+
+    /// The key that the command registers without naming an earlier key and without APTPL, ALL_TG_PT or
+    /// SPEC_I_PT. QEMU registers a migrating guest in this way.
+    pub(in super::super) fn plain_registration(&self) -> Option<Key> {
+        let Parameters::Basic(list) = &self.parameters else { return None };
+        let is_registration =
+            matches!(self.action, OutAction::Register | OutAction::RegisterAndIgnoreExistingKey);
+        let has_options = list.activate_persist || list.all_target_ports || list.initiator_ports.is_some();
+        let is_plain = is_registration && !has_options && list.key.is_zero();
+        (is_plain && !list.service_action_key.is_zero()).then_some(list.service_action_key)
+    }
+
+    /// Whether a shared port registers the key that it already has, as a migrating guest's new login does.
+    pub(in super::super) fn repeats_shared_registration(&self, record: &Record, sender: &Nexus) -> bool {
+        sender.is_shared_port()
+            && self.plain_registration().is_some_and(|key| record.key_of(sender) == Some(key))
     }
 
     /// Validates SCOPE and TYPE, and returns the reservation type.

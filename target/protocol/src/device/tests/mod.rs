@@ -20,6 +20,7 @@ mod identification;
 mod inquiry;
 mod lba_status;
 mod lost_writes;
+mod migration;
 mod mode_select;
 mod mode_sense;
 mod opcodes;
