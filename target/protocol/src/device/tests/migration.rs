@@ -293,6 +293,15 @@ fn fenced_guest_rejoins_once_it_has_read_the_keys() {
 }
 
 #[test]
+fn clear_ends_the_fence() {
+    let mut cluster = Cluster::new();
+    cluster.fence_guest(0);
+    assert_eq!(cluster.send(RIVAL, OutAction::Clear, 0, &list(RIVAL_KEY, 0)), Status::Good);
+    cluster.log_in_guest(DESTINATION);
+    assert_eq!(cluster.register_guest(DESTINATION, OutAction::Register), Status::Good);
+}
+
+#[test]
 fn registration_that_cannot_be_a_migration_needs_no_read() {
     let mut linux = nexus(2);
     linux.initiator.isid = Isid([0x00, 0x02, 0x3d, 0, 0, 1]);

@@ -61,6 +61,12 @@ impl Migrations {
         new: &Record,
         attentions: &[(Nexus, Asc)],
     ) {
+        // Without registrations there is no reservation, so nobody is fenced any more. A reset can remove them
+        // without a change, which leaves `old` empty.
+        if old.registrations.is_empty() || new.registrations.is_empty() {
+            self.preempted.clear();
+            return;
+        }
         for (nexus, asc) in attentions {
             if *asc == Asc::REGISTRATIONS_PREEMPTED
                 && nexus.is_shared_port()
