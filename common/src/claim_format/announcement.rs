@@ -70,7 +70,8 @@ impl Announcement {
     #[must_use]
     pub fn find(self, keys: &[Key]) -> Option<Self> {
         let mut announcements = keys.iter().copied().filter_map(Self::of);
-        announcements.find(|other| (other.cluster, other.node, other.run) == (self.cluster, self.node, self.run))
+        announcements
+            .find(|other| (other.cluster, other.node, other.run) == (self.cluster, self.node, self.run))
     }
 }
 

@@ -1,6 +1,7 @@
 //! `cluster`: queries a node daemon, and sends it commands.
 
 mod check;
+mod migrations;
 mod sockets;
 
 use std::fmt::Display;
@@ -21,6 +22,7 @@ use crate::node_daemon::control::{AdminCommand, Reply, Request};
 use crate::node_daemon::journal::Entry;
 use crate::node_daemon::status::{BLOCKED, GroupStatus, Status, UNKNOWN};
 use crate::supervisor::send;
+use migrations::Migrations;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -69,11 +71,16 @@ enum Command {
         watch: bool,
     },
     /// Move a group to a node. It stays there as long as that node can run it.
+    ///
+    /// A resource that can migrate keeps running. If its migration fails, the group stays where it is.
     Move {
         /// Group name.
         group: String,
         /// Node name.
         node: String,
+        /// Stop and start resources that could migrate.
+        #[arg(long)]
+        cold: bool,
         #[command(flatten)]
         wait: Wait,
     },
@@ -96,6 +103,9 @@ enum Command {
     Drain {
         /// Node name.
         node: String,
+        /// Stop and start resources that could migrate.
+        #[arg(long)]
+        cold: bool,
         #[command(flatten)]
         wait: Wait,
     },
@@ -118,7 +128,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct Wait {
-    /// Seconds to wait for the change to take effect; 0: do not wait.
+    /// Seconds to wait for the change to take effect; 0: do not wait. A live migration does not count.
     #[arg(long = "wait", value_name = "SECONDS", default_value_t = 60)]
     seconds: u64,
 }
@@ -137,12 +147,14 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
             return check::run(&path, arguments.json, moves.then_some(*wait)).await;
         }
         Command::Reload => return reload(&paths, arguments.json).await,
-        Command::Move { group, node, wait } => {
-            (AdminCommand::Move { group: group.clone(), node: node.clone() }, wait.seconds)
+        Command::Move { group, node, cold, wait } => {
+            (AdminCommand::Move { group: group.clone(), node: node.clone(), cold: *cold }, wait.seconds)
         }
         Command::Stop { group, wait } => (AdminCommand::Stop { group: group.clone() }, wait.seconds),
         Command::Start { group, wait } => (AdminCommand::Start { group: group.clone() }, wait.seconds),
-        Command::Drain { node, wait } => (AdminCommand::Drain { node: node.clone() }, wait.seconds),
+        Command::Drain { node, cold, wait } => {
+            (AdminCommand::Drain { node: node.clone(), cold: *cold }, wait.seconds)
+        }
         Command::Undrain { node } => (AdminCommand::Undrain { node: node.clone() }, 0),
         Command::Unblock { group, node } => {
             (AdminCommand::Unblock { group: group.clone(), node: node.clone() }, 0)
@@ -212,35 +224,59 @@ async fn reload(paths: &[PathBuf], json: bool) -> Result<(), Failure> {
 /// Waits up to `seconds` for the admin command `order` to take effect.
 async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), Failure> {
     let mut last = Failure { exit: Exit::Lost, message: "the node daemon stopped responding".into() };
-    let (failure, when) = match timeout(Duration::from_secs(seconds), reach(path, order, &mut last)).await {
-        Ok(Ok(true)) => return Ok(()),
-        Ok(Ok(false)) => (last, String::new()),
-        Ok(Err(failure)) => (Failure { exit: Exit::Lost, ..failure }, String::new()),
-        Err(_) => (last, format!(" after {seconds} s")),
+    let (failure, when) = match reach(path, order, Duration::from_secs(seconds), &mut last).await {
+        Ok(Outcome::Reached) => return Ok(()),
+        Ok(Outcome::NotMigrated(failure)) => return Err(failure),
+        Ok(Outcome::Prevented) => (last, String::new()),
+        Ok(Outcome::TimedOut) => (last, format!(" after {seconds} s")),
+        Err(failure) => (Failure { exit: Exit::Lost, ..failure }, String::new()),
     };
     let what = if failure.exit == Exit::Lost { "not confirmed" } else { "not in effect" };
     Err(failure.while_doing(format_args!("the command was accepted, but is {what}{when}")))
 }
 
-/// Watches the cluster status, and returns true once the admin command `order` has taken effect. Returns
-/// false if a resource that failed to stop or to start prevents that. Stores the latest reason for waiting in `last`.
-async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<bool, Failure> {
-    let mut client = ask(path, &Request::Watch).await?;
+/// How the wait for an admin command has ended.
+enum Outcome {
+    Reached,
+    /// A resource that failed to stop or to start keeps the command from taking effect.
+    Prevented,
+    NotMigrated(Failure),
+    TimedOut,
+}
+
+/// Watches the cluster status until the admin command `order` has taken effect, for at most `limit`. Stores the
+/// latest reason for waiting in `last`.
+async fn reach(
+    path: &Path,
+    order: &AdminCommand,
+    limit: Duration,
+    last: &mut Failure,
+) -> Result<Outcome, Failure> {
+    let mut migrations = Migrations::new(order, limit);
+    let Ok(client) = timeout(limit, ask(path, &Request::Watch)).await else { return Ok(Outcome::TimedOut) };
+    let mut client = client?;
     let mut is_noted = false;
-    while let Some(status) = client.answer().await? {
-        let Some(open) = open(order, &status) else { return Ok(true) };
+    loop {
+        let Ok(answer) = timeout(migrations.time_left(), client.answer()).await else {
+            return Ok(Outcome::TimedOut);
+        };
+        let Some(status) = answer? else { return Err(silent(path)) };
+        if let Err(failure) = migrations.follow(&status) {
+            return Ok(Outcome::NotMigrated(failure));
+        }
+        let Some(open) = open(order, &status) else { return Ok(Outcome::Reached) };
         *last = open;
-        if let AdminCommand::Move { group, node } | AdminCommand::Try { group, node, .. } = order
+        if let AdminCommand::Move { group, node, .. } | AdminCommand::Try { group, node, .. } = order
             && let Some(group) = status.group(group)
             && group.nodes.iter().any(|share| share.name == *node && share.fitness == "failed")
         {
-            return Ok(false);
+            return Ok(Outcome::Prevented);
         }
         if let AdminCommand::Try { group, node, revision } = order
             && (status.is_drained(node)
                 || status.group(group).is_some_and(|group| group.is_placed_since(*revision)))
         {
-            return Ok(false);
+            return Ok(Outcome::Prevented);
         }
         let group =
             unsettled(order, &status).filter(|group| status.quorate && group.blockers().next().is_some());
@@ -254,11 +290,10 @@ async fn reach(path: &Path, order: &AdminCommand, last: &mut Failure) -> Result<
             }
             // The group failed to stop on one node, but other nodes are still stopping it, so keep waiting.
             (AdminCommand::Stop { .. }, Some(group)) if group.state != BLOCKED => {}
-            (_, Some(_)) => return Ok(false),
+            (_, Some(_)) => return Ok(Outcome::Prevented),
             (_, None) => {}
         }
     }
-    Err(silent(path))
 }
 
 /// Returns an error that explains why the admin command has not taken effect in `status`, or `None` if it
@@ -273,7 +308,7 @@ fn open(order: &AdminCommand, status: &Status) -> Option<Failure> {
         return Some(Failure::local(reason));
     }
     let is_open = |name: &&str| match order {
-        AdminCommand::Drain { node } => name == node,
+        AdminCommand::Drain { node, .. } => name == node,
         _ => group.state == UNKNOWN,
     };
     let silent: Vec<_> = group.doubtful().filter(is_open).collect();
@@ -291,12 +326,12 @@ fn unsettled<'a>(order: &AdminCommand, status: &'a Status) -> Option<&'a GroupSt
         status.group(name).filter(|group| group.state != state || !there(group))
     };
     match order {
-        AdminCommand::Move { group, node } | AdminCommand::Try { group, node, .. } => {
+        AdminCommand::Move { group, node, .. } | AdminCommand::Try { group, node, .. } => {
             is(group, "online", Some(node))
         }
         AdminCommand::Stop { group } => is(group, "down", None),
         AdminCommand::Start { group } => is(group, "online", None),
-        AdminCommand::Drain { node } => {
+        AdminCommand::Drain { node, .. } => {
             let elsewhere = |group: &GroupStatus| {
                 group.nodes.iter().any(|share| share.fitness == "able" && share.name != *node)
             };
@@ -368,6 +403,11 @@ fn show(status: &Status) {
         let mut last = resources.collect::<Vec<_>>().join(", ");
         for share in group.nodes.iter().filter(|share| share.trouble.is_some()) {
             last += &format!("; {}: {}", share.name, share.trouble.as_deref().unwrap_or_default());
+        }
+        if let Some(migration) = &group.migration {
+            last += &format!("; {migration}");
+        } else if let Some(failure) = &group.migration_failure {
+            last += &format!("; its migration has failed ({failure})");
         }
         rows.push([group.name.clone(), group.state.clone(), node, last]);
     }

@@ -196,7 +196,11 @@ impl Cluster {
     fn hand_over(&mut self, owner: usize) {
         let to = (owner + 1 + self.random.index(NAMES.len() - 1)) % NAMES.len();
         let told = self.random.index(NAMES.len());
-        let order = Request::Command(AdminCommand::Move { group: "data".into(), node: NAMES[to].into() });
+        let order = Request::Command(AdminCommand::Move {
+            group: "data".into(),
+            node: NAMES[to].into(),
+            cold: false,
+        });
         // Retry, because the move is refused while the destination is still cleaning up after its last claim.
         self.wait("the move command is accepted", |cluster| {
             let reply: Reply = serde_json::from_str(&cluster.ask(told, &order)?).ok()?;

@@ -279,7 +279,13 @@ fn repeated_redirect_request_is_idempotent() {
     let secret = Secret::new(&owner.name, &std::fs::read(owner.secret_file.as_ref().unwrap()).unwrap());
     let runtime = Runtime::new().unwrap();
     let ask = |over: ClaimKey| {
-        let plea = ProxyRequest { node: a.number(), group: "data".into(), lun: 0, over: over.key().0 };
+        let plea = ProxyRequest {
+            node: a.number(),
+            group: "data".into(),
+            lun: 0,
+            purpose: relay::Purpose::Redirection,
+            over: over.key().0,
+        };
         let network = CutRelay::to(owner.nodes[&b].addresses[0]);
         let (next, way) =
             runtime.block_on(relay::ask(&[network.portal()], &secret, &plea, geometry(), None)).unwrap();

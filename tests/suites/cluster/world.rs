@@ -491,6 +491,9 @@ impl World {
             }
             Action::Release => Completion::Released,
             Action::Redirect { helper } => Completion::Redirect { helper },
+            Action::Migrate(step) => {
+                return self.sim.wrong(format!("{id}: g{number} cannot migrate: {step:?}"));
+            }
             Action::Recall => return self.recall(id, number),
             Action::Fence { node } => return self.fence(id, number, node),
         };

@@ -1,4 +1,5 @@
-//! The conventions that a resource's commands follow: plain commands, an OCF resource agent, or `systemctl`.
+//! The conventions that a resource's commands follow: plain commands, an OCF resource agent, `systemctl`, or
+//! this program's own `qemu` command.
 //!
 //! OCF exit codes and variables are those of the OCF Resource Agent API; `CRM_meta_*` parameters are
 //! Pacemaker's, which many agents read.
@@ -33,6 +34,7 @@ pub enum Agent {
     Commands,
     Ocf,
     Systemd,
+    Qemu,
 }
 
 /// The timeouts in an OCF agent's metadata; zero where it gives none.
@@ -41,11 +43,19 @@ pub(crate) struct Timeouts {
     pub(crate) start: Duration,
     pub(crate) stop: Duration,
     pub(crate) monitor: Duration,
+    /// `None` if the agent does not advertise the action.
+    pub(crate) migrate_to: Option<Duration>,
+    pub(crate) migrate_from: Option<Duration>,
 }
 
 impl Timeouts {
-    pub(crate) const NONE: Self =
-        Self { start: Duration::ZERO, stop: Duration::ZERO, monitor: Duration::ZERO };
+    pub(crate) const NONE: Self = Self {
+        start: Duration::ZERO,
+        stop: Duration::ZERO,
+        monitor: Duration::ZERO,
+        migrate_to: None,
+        migrate_from: None,
+    };
 }
 
 /// The purpose for which a command is run.
@@ -60,6 +70,9 @@ pub(crate) enum Operation {
     Probe,
     /// The OCF actions `meta-data` and `validate-all`.
     Check,
+    MigrateTo,
+    MigrateFrom,
+    MigrateCancel,
 }
 
 impl Operation {
@@ -71,6 +84,9 @@ impl Operation {
             Self::Stop => ":stop",
             Self::Monitor | Self::Probe => ":monitor",
             Self::Check => ":check",
+            Self::MigrateTo => ":migrate_to",
+            Self::MigrateFrom => ":migrate_from",
+            Self::MigrateCancel => ":migrate_cancel",
         };
         format!("{resource}{suffix}")
     }
@@ -100,7 +116,7 @@ impl Agent {
             Self::Ocf => {
                 matches!(code, OCF_NOT_RUNNING | OCF_ERR_ARGS | OCF_ERR_INSTALLED | OCF_ERR_CONFIGURED)
             }
-            Self::Commands | Self::Systemd => code != 0,
+            Self::Commands | Self::Systemd | Self::Qemu => code != 0,
         }
     }
 

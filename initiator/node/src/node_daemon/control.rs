@@ -60,6 +60,9 @@ pub enum AdminCommand {
     Move {
         group: String,
         node: String,
+        /// Stop and start the group, even if it could migrate.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        cold: bool,
     },
     Stop {
         group: String,
@@ -82,6 +85,8 @@ pub enum AdminCommand {
     },
     Drain {
         node: String,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        cold: bool,
     },
     Undrain {
         node: String,

@@ -9,6 +9,7 @@
 
 mod farewell;
 mod helper;
+mod migration;
 mod orders;
 mod reload;
 mod reports;
@@ -226,14 +227,15 @@ impl Daemon {
         self.member.vouch(now + self.cluster.self_fence);
         let situation = self.situation(now);
         let mut must_store = note_configurations(&mut self.wishes, &situation, self.me, self.quorum_checksum);
-        let mut overtaken = Vec::new();
+        let mut amendments = Vec::new();
         for slot in &mut self.slots {
-            let Slot { group, runner, storage, .. } = slot;
+            let Slot { id, group, runner, storage, .. } = slot;
             let Some(storage) = storage else {
                 group.answer(&situation);
                 must_store |= group.publish_claim(&mut self.wishes);
                 continue;
             };
+            group.migration_progress(runner.progress());
             group.plan(now, &situation);
             runner.follow(group.spec());
             must_store |= group.publish_block(&mut self.wishes);
@@ -245,8 +247,10 @@ impl Daemon {
                 group.abandoned(now, "its watchdog's lease expired");
             }
             let spec = Arc::clone(group.spec());
-            if group.overtakes(self.wishes.place(&spec.name)) {
-                overtaken.push(spec.name.clone());
+            if group.take_power_off() {
+                amendments.push((spec.name.clone(), Place::Nowhere));
+            } else if group.overtakes(self.wishes.place(&spec.name)) {
+                amendments.push((spec.name.clone(), Place::Anywhere));
             }
             // Renew the guard process's lease before executing any actions, because resources can start only
             // under a valid lease.
@@ -265,7 +269,7 @@ impl Daemon {
                         storage.send(Command::Claim(group.claim_request(over, &situation)));
                         runner.prepare();
                     }
-                    Action::Start { resource } => runner.start(resource),
+                    Action::Start { resource } => runner.start(resource, None),
                     Action::Stop { resource } => runner.stop(resource),
                     Action::Kill { again } => {
                         runner.kill();
@@ -275,6 +279,9 @@ impl Daemon {
                     }
                     Action::Release => storage.send(Command::Release(Box::pin(runner.end()))),
                     Action::Redirect { helper } => storage.send(Command::Redirect(helper)),
+                    Action::Migrate(step) => {
+                        migration::execute(step, &self.factory.context, *id, runner, storage)
+                    }
                     Action::Recall => storage.send(Command::Recall),
                     Action::Fence { node } => {
                         let epoch = self.view.as_ref().map_or(0, |view| view.epoch);
@@ -288,10 +295,10 @@ impl Daemon {
                 tasks::spawn(runner.end());
             }
         }
-        for group in &overtaken {
-            self.wishes.amend_place(group, Place::Anywhere, false);
+        for (group, place) in &amendments {
+            self.wishes.amend_place(group, *place, false);
         }
-        if must_store || !overtaken.is_empty() {
+        if must_store || !amendments.is_empty() {
             self.keeper.keep(&self.wishes, None);
         }
         self.leave_farewells(now);

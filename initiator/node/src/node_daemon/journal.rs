@@ -302,6 +302,7 @@ fn log(record: &Entry, is_repeat: bool) {
         | EventKind::Failed
         | EventKind::Killed
         | EventKind::GivenUp
+        | EventKind::NotMigrated
         | EventKind::Blocked
         | EventKind::Silent
         | EventKind::NoView

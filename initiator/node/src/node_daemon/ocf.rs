@@ -69,9 +69,15 @@ pub(super) fn timeouts(metadata: &Document<'_>) -> Timeouts {
     let of = |name| {
         let actions = metadata.descendants().filter(|node| node.has_tag_name("action"));
         let named = actions.filter(|action| action.attribute("name") == Some(name));
-        named.filter_map(|action| duration(action.attribute("timeout")?)).max().unwrap_or_default()
+        named.map(|action| action.attribute("timeout").and_then(duration).unwrap_or_default()).max()
     };
-    Timeouts { start: of("start"), stop: of("stop"), monitor: of("monitor") }
+    Timeouts {
+        start: of("start").unwrap_or_default(),
+        stop: of("stop").unwrap_or_default(),
+        monitor: of("monitor").unwrap_or_default(),
+        migrate_to: of("migrate_to"),
+        migrate_from: of("migrate_from"),
+    }
 }
 
 /// Parses an OCF timeout: a number with an optional unit, by default seconds.
@@ -147,9 +153,13 @@ mod tests {
         let text = r#"<resource-agent><actions>
             <action name="start" timeout="90"/><action name="stop" timeout="2min"/><action name="promote" timeout="1h"/>
             <action name="monitor" timeout="40s"/><action name="monitor" timeout="30s" role="Promoted"/>
+            <action name="migrate_to" timeout="90"/><action name="migrate_from"/>
             </actions></resource-agent>"#;
         let [start, stop, monitor] = [90, 120, 40].map(Duration::from_secs);
-        assert_eq!(timeouts(&parse(text).unwrap()), Timeouts { start, stop, monitor });
+        assert_eq!(
+            timeouts(&parse(text).unwrap()),
+            Timeouts { start, stop, monitor, migrate_to: Some(start), migrate_from: Some(Duration::ZERO) }
+        );
         assert_eq!(timeouts(&parse("<resource-agent/>").unwrap()), Timeouts::NONE);
         assert_eq!(duration("18446744073709551615d"), Some(ADVERTISED_TIMEOUT_MAX));
         assert_eq!(["", "soon", "-1s", "1.5s"].map(duration), [None; 4]);

@@ -48,6 +48,11 @@ pub enum ResourceError {
     Monitor(Box<Self>),
     #[error("`stop`: {0}")]
     Stop(Box<Self>),
+    #[error("`migrate_from`: {0}")]
+    MigrateFrom(Box<Self>),
+    /// With the program's last lines of output.
+    #[error("{0} ({1})")]
+    Explained(Box<Self>, String),
     #[error("`start` was killed but has not exited")]
     StartUnkillable,
     #[error("it was killed but has not exited")]

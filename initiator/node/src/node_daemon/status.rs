@@ -80,12 +80,34 @@ pub struct GroupStatus {
     /// Whether all members had received the group's latest placement when they reported their states.
     #[serde(skip)]
     pub is_agreed: bool,
+    /// The live migration that is under way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<MigrationStatus>,
+    /// Why the group has not migrated, if it has tried since the last command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration_failure: Option<String>,
     /// Its resources, in the order in which they start.
     pub resources: Vec<ResourceStatus>,
     /// The nodes that may run it, the preferred first.
     pub nodes: Vec<ShareStatus>,
     /// Whether it would survive the loss of its owner.
     pub failover: Failover,
+}
+
+/// A live migration of a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationStatus {
+    pub from: String,
+    pub to: String,
+    /// The latest line that the resource's agent has printed while sending it.
+    pub progress: Option<String>,
+}
+
+impl std::fmt::Display for MigrationStatus {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "migrating from {} to {}", self.from, self.to)?;
+        self.progress.as_ref().map_or(Ok(()), |progress| write!(f, ": {progress}"))
+    }
 }
 
 /// A resource on the group's node.
@@ -248,7 +270,21 @@ impl GroupStatus {
             Place::On(node) => NodeId::new(node).map(|node| spec.name_of(node)),
             Place::Anywhere | Place::Nowhere => None,
         };
+        let name_of = |node| NodeId::new(node).map(|node| spec.name_of(node)).unwrap_or_default();
+        let migration = group.nodes.iter().find_map(|node| {
+            let migration = share(node)?.migration.as_ref().filter(|it| it.attempt.from == node.number())?;
+            let progress = migration.progress.clone();
+            Some(MigrationStatus { from: spec.name_of(*node), to: name_of(migration.attempt.to), progress })
+        });
+        let stamp = situation.wishes.stamp(&group.name);
+        let failures = group.nodes.iter().filter_map(|node| {
+            let failure = share(node)?.migration_failure.as_ref().filter(|failure| failure.stamp == stamp)?;
+            Some(format!("{}: {}", spec.name_of(*node), failure.reason))
+        });
+        let failures: Vec<_> = failures.collect();
         Self {
+            migration,
+            migration_failure: (!failures.is_empty()).then(|| failures.join("; ")),
             name: group.name.clone(),
             state: state.to_owned(),
             node: shown.map(|node| spec.name_of(node)),

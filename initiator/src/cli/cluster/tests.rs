@@ -23,6 +23,8 @@ fn status_with_group(quorate: bool, state: &str) -> Status {
         moved_to: None,
         revision: None,
         is_agreed: false,
+        migration: None,
+        migration_failure: None,
         resources: Vec::new(),
         nodes: vec![share],
         failover: Failover { state: Readiness::Unknown, successors: Vec::new(), reasons: Vec::new() },

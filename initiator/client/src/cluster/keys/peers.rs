@@ -81,6 +81,16 @@ impl Peers {
         self.0.lock().former = former.into_iter().collect();
     }
 
+    /// Whether `port` belongs to the node that has registered `claim`. A handed key names the successor instead, so
+    /// any node's port will do.
+    pub(crate) fn have_registered(&self, claim: ClaimKey, port: &AnyTransportId) -> bool {
+        let nodes: Vec<NodeId> = match claim.kind {
+            KeyKind::Handed => self.0.lock().current.keys().copied().collect(),
+            _ => vec![claim.node],
+        };
+        nodes.into_iter().any(|node| self.have(node, port))
+    }
+
     /// Whether the initiator port `port` belongs to this cluster's node `node`. A node of a cloned cluster
     /// has the same ID, but different ports.
     pub(crate) fn have(&self, node: NodeId, port: &AnyTransportId) -> bool {

@@ -90,6 +90,11 @@ impl Redirected {
         self.shared.state.lock().owner.claim()
     }
 
+    /// See [`Owner::granted`].
+    pub fn granted(&self, claim: Key) {
+        self.shared.state.lock().owner.granted(claim);
+    }
+
     /// See [`Owner::redirect`].
     pub fn redirect(&self, helper: NodeId) {
         self.shared.with(|owner, _| owner.redirect(helper));

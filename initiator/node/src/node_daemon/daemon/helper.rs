@@ -1,4 +1,4 @@
-//! Listens for redirected I/O on the heartbeat addresses, for the groups with which this node may help.
+//! Listens for redirected I/O and migrating guests on the heartbeat addresses, for the groups that may have either.
 
 use std::collections::HashMap;
 use std::net::TcpListener;
@@ -12,7 +12,7 @@ use crate::cluster::membership::Secret;
 use crate::cluster::membership::driver::addresses::listen_tcp;
 use crate::node_daemon::error::ListenError;
 use crate::node_daemon::relay;
-use crate::node_daemon::settings::{ClusterSettings, PathLost};
+use crate::node_daemon::settings::ClusterSettings;
 use crate::tasks;
 
 pub(super) struct Helper {
@@ -43,11 +43,9 @@ impl Helper {
 
     /// Accepts requests for the eligible groups among `slots`. Established redirections are not affected.
     pub(super) fn serve(&mut self, slots: &[Slot]) {
-        let eligible = slots.iter().filter(|slot| {
-            slot.storage.is_some()
-                && slot.group.spec().path_lost == PathLost::Redirect
-                && slot.group.may_help()
-        });
+        let eligible = slots
+            .iter()
+            .filter(|slot| slot.storage.is_some() && slot.group.spec().uses_relay() && slot.group.may_help());
         let ids: Vec<_> = eligible.clone().map(|slot| slot.id).collect();
         if ids == self.served {
             return;

@@ -47,10 +47,13 @@ impl Daemon {
             cluster.node(name).ok_or_else(|| unknown("node", name, names))
         };
         match order {
-            AdminCommand::Move { group: name, node: to } => {
+            AdminCommand::Move { group: name, node: to, cold } => {
                 let (group, id) = (group(name)?, node(to)?);
                 check_move(&self.status.borrow(), group, to)?;
                 wishes.set_place(name, Place::On(id.number()), voice);
+                if *cold {
+                    wishes.set_cold_move(name);
+                }
             }
             AdminCommand::Try { group: name, revision, .. }
             | AdminCommand::Return { group: name, revision, .. }
@@ -82,7 +85,12 @@ impl Daemon {
                 wishes.set_place(name, Place::Anywhere, voice);
                 wishes.pardon(name);
             }
-            AdminCommand::Drain { node: name } => wishes.set_drained(node(name)?, true, voice),
+            AdminCommand::Drain { node: name, cold } => {
+                wishes.set_drained(node(name)?, true, voice);
+                if *cold {
+                    wishes.set_cold_drain(node(name)?);
+                }
+            }
             AdminCommand::Undrain { node: name } => wishes.set_drained(node(name)?, false, voice),
             AdminCommand::Unblock { group: name, node: on } => {
                 group(name)?;

@@ -84,21 +84,29 @@ impl Daemon {
             return;
         }
         let now = now();
-        let (ResourceEvent::Started(id) | ResourceEvent::Failed { id, .. } | ResourceEvent::Stopped(id, _)) =
-            news
-        else {
-            if runner.has_records() {
-                return group.abandoned(now, "its watchdog has exited");
-            }
-            drop(runner.end());
-            return group.killed(now);
-        };
-        let Some(resource) = runner.index(id) else { return };
         match news {
-            ResourceEvent::Started(_) => group.started(now, resource),
-            ResourceEvent::Failed { error, permanent, .. } => group.failed(now, resource, &error, permanent),
-            ResourceEvent::Stopped(_, result) => group.stopped(now, resource, result),
-            ResourceEvent::Killed => {}
+            ResourceEvent::Started(id) => {
+                if let Some(resource) = runner.index(id) {
+                    group.started(now, resource);
+                }
+            }
+            ResourceEvent::Failed { id, error, permanent } => {
+                if let Some(resource) = runner.index(id) {
+                    group.failed(now, resource, &error, permanent);
+                }
+            }
+            ResourceEvent::Stopped(id, result) => {
+                if let Some(resource) = runner.index(id) {
+                    group.stopped(now, resource, result);
+                }
+            }
+            ResourceEvent::Receiving => group.receiving(),
+            ResourceEvent::Sent(attempt, result) => group.sent(now, attempt, result),
+            ResourceEvent::Killed if runner.has_records() => group.abandoned(now, "its watchdog has exited"),
+            ResourceEvent::Killed => {
+                drop(runner.end());
+                group.killed(now);
+            }
         }
     }
 
@@ -106,18 +114,27 @@ impl Daemon {
         let slot = self.slots.iter_mut().find(|known| known.id == slot);
         let Some(Slot { group, runner, disks, obstacle, .. }) = slot else { return };
         let now = now();
+        let mut supply = |mut environment: Vec<(String, String)>, group: &Group, epoch: u32| {
+            environment.extend(names(&self.cluster, self.me, &group.spec().name));
+            environment.push(("LUNKEEP_EPOCH".to_owned(), epoch.to_string()));
+            runner.supply(environment);
+        };
         match news {
             StorageEvent::Path(path) => group.path(path),
             StorageEvent::Disk(disk) => drop(disks.insert(disk)),
             StorageEvent::Obstacle(found) => *obstacle = found,
-            StorageEvent::Claimed { epoch, fenced_lease, mut environment, took } => {
+            StorageEvent::Claimed { epoch, fenced_lease, environment, took } => {
                 self.journal.record(EventKind::ClaimTook, Some(&group.spec().name), None, took);
-                environment.extend(names(&self.cluster, self.me, &group.spec().name));
-                environment.push(("LUNKEEP_EPOCH".to_owned(), epoch.to_string()));
-                runner.supply(environment);
+                supply(environment, group, epoch);
                 group.fenced_lease(fenced_lease);
                 group.claimed(now, epoch, self.member.view().is_some());
             }
+            StorageEvent::Expecting(environment) => {
+                supply(environment, group, group.expected_epoch());
+                group.expecting(now);
+            }
+            StorageEvent::NotReceived(reason) => group.not_received(reason),
+            StorageEvent::HandedOver(result) => group.handed_over(result),
             StorageEvent::Refused(refusal) => group.refused(now, &refusal),
             StorageEvent::Suspended => group.suspended(),
             StorageEvent::Confirmed(sent) => group.confirmed(sent),

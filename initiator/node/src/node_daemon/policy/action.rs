@@ -2,6 +2,7 @@
 
 use lunkeep_common::scsi::persistent::Key;
 
+use super::MigrationAction;
 use crate::cluster::keys::NodeId;
 
 /// An action for the caller to execute. A `resource` is an index in the group.
@@ -26,4 +27,6 @@ pub enum Action {
     Recall,
     /// Fence a node from the shared LUNs, and free its locks.
     Fence { node: NodeId },
+    /// Take a step of a live migration.
+    Migrate(MigrationAction),
 }

@@ -4,6 +4,7 @@
 
 mod claims;
 mod configurations;
+mod moves;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,6 +128,12 @@ pub struct DesiredState {
     /// By group name.
     #[serde(rename = "e", skip_serializing_if = "BTreeMap::is_empty")]
     claims: BTreeMap<String, LastClaim>,
+    /// By group name: the version in `places` that the latest cold move had.
+    #[serde(rename = "m", skip_serializing_if = "BTreeMap::is_empty")]
+    cold_moves: BTreeMap<String, u32>,
+    /// By node number: the version in `drained` that the latest cold drain had.
+    #[serde(rename = "k", skip_serializing_if = "BTreeMap::is_empty")]
+    cold_drains: BTreeMap<u16, u32>,
 }
 
 impl DesiredState {
@@ -319,6 +326,8 @@ impl DesiredState {
         changed |= self.merge_origins(other);
         changed |= merge_newer(&mut self.configurations, &other.configurations);
         changed |= merge_newer(&mut self.claims, &other.claims);
+        changed |= merge_newer(&mut self.cold_moves, &other.cold_moves);
+        changed |= merge_newer(&mut self.cold_drains, &other.cold_drains);
         changed | merge_newer(&mut self.pardons, &other.pardons)
     }
 
@@ -326,6 +335,7 @@ impl DesiredState {
     pub(crate) fn prune(&mut self, cluster: &ClusterSettings) {
         self.places.retain(|group, _| cluster.group(group).is_some());
         self.pardons.retain(|group, _| cluster.group(group).is_some());
+        self.cold_moves.retain(|group, _| cluster.group(group).is_some());
         self.blocks.retain(|group, entries| {
             let allowed = cluster.group(group).map_or(&[][..], |group| &group.nodes);
             entries.retain(|node, _| allowed.iter().any(|id| id.number() == *node));
@@ -333,6 +343,7 @@ impl DesiredState {
         });
         let known = |node: &u16| NodeId::new(*node).is_some_and(|node| cluster.nodes.contains_key(&node));
         self.drained.retain(|node, _| known(node));
+        self.cold_drains.retain(|node, _| known(node));
         // Remember the initiator ports of removed nodes, because a removed node may still hold a LUN's
         // reservation. Drop them only if the map grows too large.
         if self.origins.len() > NODES_MAX {

@@ -31,6 +31,12 @@ pub enum EventKind {
     Failed,
     /// All resources are running.
     Online,
+    /// A live migration from or to this node begins.
+    Migrating,
+    /// The resource and the LUNs have gone to the other node.
+    Migrated,
+    /// A live migration has failed or was called off.
+    NotMigrated,
     /// Resources are being stopped.
     Leaving,
     /// All processes of the group were killed.

@@ -6,6 +6,7 @@ use lunkeep_common::scsi::persistent::Key;
 use serde::{Deserialize, Serialize};
 
 use super::desired_state::{DesiredState, Place};
+use super::migration::{Attempt, Migration, MigrationFailure, MigrationStep};
 use super::resources::ResourceState;
 use crate::cluster::keys::ClaimKey;
 
@@ -46,6 +47,8 @@ impl Report {
         short.wishes.clear_former_origins();
         for share in short.groups.values_mut() {
             share.trouble = None;
+            share.migration.iter_mut().for_each(|migration| migration.progress = None);
+            share.migration_failure.iter_mut().for_each(|failure| failure.reason = "see its events".into());
             share.obstacle.iter_mut().for_each(String::clear);
         }
         short.coordinators.iter_mut().flatten().flatten().for_each(String::clear);
@@ -109,6 +112,11 @@ pub struct Share {
     /// cannot prevent one.
     #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
     pub(crate) obstacle: Option<String>,
+    /// The node's part in a live migration of the group.
+    #[serde(rename = "m", default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<Migration>,
+    #[serde(rename = "n", default, skip_serializing_if = "Option::is_none")]
+    pub migration_failure: Option<MigrationFailure>,
 }
 
 /// The `trouble` text that a node reports while its claim is suspended. Other nodes match this exact text, so
@@ -116,6 +124,23 @@ pub struct Share {
 pub(super) const PAUSED: &str = "I/O is paused until the target responds";
 
 impl Share {
+    /// How far the node is in `attempt`, if it takes part in that.
+    pub(super) fn step_in(&self, attempt: Attempt) -> Option<MigrationStep> {
+        self.migration
+            .as_ref()
+            .filter(|migration| migration.attempt == attempt)
+            .map(|migration| migration.step)
+    }
+
+    /// Whether the node may have a copy of a migrating resource without having claimed the LUNs.
+    pub(super) fn is_receiving(&self) -> bool {
+        match self.migration.as_ref().map(|migration| migration.step) {
+            Some(MigrationStep::Preparing | MigrationStep::Ready) => true,
+            Some(MigrationStep::Failed) => self.phase == Phase::Stopping,
+            _ => false,
+        }
+    }
+
     pub(super) fn is_paused(&self) -> bool {
         self.trouble.as_deref() == Some(PAUSED)
     }

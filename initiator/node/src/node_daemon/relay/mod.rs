@@ -3,10 +3,13 @@
 //! Each LUN gets one TCP connection to the helper's heartbeat address, protected by the cluster secret. The
 //! owner sends a [`ProxyRequest`], the helper a [`Reply`], and NBD follows.
 //!
+//! The same port also carries the [`tunnel`] of a migrating guest.
+//!
 //! A connection is bound to the helper's claim, and ends when that claim does. Requests therefore need not
 //! identify a claim.
 
 mod channel;
+pub(crate) mod tunnel;
 
 use std::collections::HashMap;
 use std::io;
@@ -44,6 +47,17 @@ pub struct ProxyRequest {
     pub lun: usize,
     /// The key of the claim to take over.
     pub over: u64,
+    #[serde(default)]
+    pub purpose: Purpose,
+}
+
+/// What a connection is for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Purpose {
+    #[default]
+    Redirection,
+    /// Only the request's node and group matter.
+    Migration,
 }
 
 /// The helper's response to a [`ProxyRequest`].
@@ -58,6 +72,8 @@ pub(crate) enum Reply {
         /// The ID of the LUN's content as the helper found it, used to detect a revert or restore.
         content_id: Option<u64>,
     },
+    /// The connection now carries a guest's state.
+    Connected,
     /// Another node holds or has held the LUN ([`Refusal::Taken`]).
     Taken(String),
     /// A transient failure; a later request may succeed ([`Refusal::Unreachable`]).
@@ -107,7 +123,8 @@ pub async fn ask(
     content_id: Option<u64>,
 ) -> Result<(Continued, Arc<dyn BlockDevice>), Refusal> {
     let unheard = |error: &dyn std::fmt::Display| Refusal::Unheard(error.to_string());
-    let mut stream = connect_to_any(addresses, secret).await?;
+    let mut stream =
+        connect_to_any(addresses, secret).await.map_err(|error| Refusal::Unreachable(error.to_string()))?;
     let answer = async {
         say(&mut stream, plea).await?;
         read_message(&mut stream).await
@@ -124,6 +141,7 @@ pub async fn ask(
         }
         Ok(Ok(Reply::Taken(reason))) => Err(Refusal::Taken(reason)),
         Ok(Ok(Reply::Refused(reason))) => Err(Refusal::Unreachable(reason)),
+        Ok(Ok(Reply::Connected)) => Err(unheard(&"it has misunderstood the request")),
         Ok(Err(error)) => Err(unheard(&error)),
         Err(_) => Err(unheard(&"it cannot get the claim")),
     }
@@ -131,7 +149,7 @@ pub async fn ask(
 
 /// Connects to the first of a helper's `addresses` that completes the handshake. The attempts overlap, so that a
 /// dead network does not use up the time in which I/O can be redirected. Those that lose have asked for nothing.
-async fn connect_to_any(addresses: &[SocketAddr], secret: &Secret) -> Result<DuplexStream, Refusal> {
+async fn connect_to_any(addresses: &[SocketAddr], secret: &Secret) -> io::Result<DuplexStream> {
     let mut untried = addresses.iter().peekable();
     let mut attempts = JoinSet::new();
     let mut failures = Vec::new();
@@ -144,7 +162,7 @@ async fn connect_to_any(addresses: &[SocketAddr], secret: &Secret) -> Result<Dup
                 Some(Ok(Ok(stream))) => return Ok(stream),
                 Some(Ok(Err(failure))) => failures.push(failure.to_string()),
                 Some(Err(panic)) => failures.push(panic.to_string()),
-                None => return Err(Refusal::Unreachable(failures.join("; "))),
+                None => return Err(io::Error::other(failures.join("; "))),
             },
             () = sleep(HEAD_START), if untried.peek().is_some() => {}
         }

@@ -85,9 +85,15 @@ impl GroupSettings {
             let after = resource.after.iter().filter_map(|index| group.resources.get(*index));
             let mut after: Vec<_> = after.map(|dependency| dependency.name.clone()).collect();
             after.sort();
-            // An upgraded agent may advertise other timeouts, which is no reason for a restart.
+            // Neither an upgraded agent's timeouts nor the way to move the resource are a reason for a restart.
             Some((
-                ResourceSettings { after: Vec::new(), advertised: Timeouts::NONE, ..resource.clone() },
+                ResourceSettings {
+                    after: Vec::new(),
+                    advertised: Timeouts::NONE,
+                    migrate: true,
+                    migrate_timeout: None,
+                    ..resource.clone()
+                },
                 after,
             ))
         };

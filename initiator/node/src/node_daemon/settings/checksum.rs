@@ -145,6 +145,9 @@ fn resource(resource: &ResourceSettings) -> String {
         // `later_keys` adds these fields to the checksum.
         on_stop_failure: _,
         allow_overlap: _,
+        migrate: _,
+        // Only the source of a migration uses this.
+        migrate_timeout: _,
         // Excluded from the checksum, because nodes may have different versions of an OCF agent.
         advertised: _,
     } = resource;
@@ -185,6 +188,7 @@ fn resource_options(resource: &ResourceSettings) -> Option<String> {
         Agent::Commands => "Commands",
         Agent::Ocf => "Ocf",
         Agent::Systemd => "Systemd",
+        Agent::Qemu => "Qemu",
     };
     Some(format!(
         "ResourceOptions {{ agent: {agent}, needs_quorum: {needs_quorum}, user: {}, directory: {}, \
@@ -201,6 +205,7 @@ fn later_keys(group: &GroupSettings) -> Vec<String> {
         let keys = [
             ("on_stop_failure=move", resource.on_stop_failure == StopFailure::Move),
             ("allow_overlap", resource.allow_overlap),
+            ("migrate=false", !resource.migrate),
         ];
         keys.map(|(key, is_set)| is_set.then(|| format!(" {}/{} {key}", group.name, resource.name)))
     };

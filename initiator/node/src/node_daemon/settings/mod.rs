@@ -5,6 +5,7 @@
 
 mod changes;
 mod checksum;
+mod migration;
 mod model;
 mod resolve;
 pub mod secrets;

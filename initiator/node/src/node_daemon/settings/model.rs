@@ -22,6 +22,9 @@ const STORAGE_AGENTS: [&str; 3] = ["/Filesystem", "/LVM", "/LVM-activate"];
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const MIGRATE_TIMEOUT: Duration = Duration::from_mins(10);
+/// How long a guest may take to power off, unless `stop_timeout` is set.
+pub(super) const GUEST_STOP_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Further portals of each target, besides those in the URLs of its LUNs.
 pub type Portals = HashMap<IscsiName, Vec<TargetAddress>>;
@@ -92,9 +95,9 @@ impl ClusterSettings {
         self.groups.iter().filter(move |group| group.nodes.contains(&node))
     }
 
-    /// Whether `node` listens for redirected I/O.
+    /// Whether `node` listens for redirected I/O or migrating guests.
     pub(crate) fn relays(&self, node: NodeId) -> bool {
-        self.groups_of(node).any(|group| group.path_lost == PathLost::Redirect)
+        self.groups_of(node).any(GroupSettings::uses_relay)
     }
 
     pub(crate) fn addresses(&self, node: NodeId) -> &[SocketAddr] {
@@ -145,6 +148,11 @@ pub struct GroupSettings {
 impl GroupSettings {
     pub const fn is_shared(&self) -> bool {
         self.nodes_at_once > 1
+    }
+
+    /// Whether other nodes connect to this one for the group.
+    pub(crate) fn uses_relay(&self) -> bool {
+        self.path_lost == PathLost::Redirect || self.needs_tunnel()
     }
 }
 
@@ -230,6 +238,9 @@ pub struct ResourceSettings {
     /// The configured timeout, if any. [`ResourceSettings::timeout`] applies the defaults.
     pub start_timeout: Option<Duration>,
     pub stop_timeout: Option<Duration>,
+    pub(crate) migrate_timeout: Option<Duration>,
+    /// Whether planned moves migrate the resource, if it can migrate.
+    pub(crate) migrate: bool,
     /// The timeouts from the OCF agent's metadata, which the daemon loads at startup.
     pub(crate) advertised: Timeouts,
     /// Time between two calls of `monitor`.
@@ -259,17 +270,22 @@ pub enum OnExpiry {
 
 impl ResourceSettings {
     pub fn on_expiry(&self) -> OnExpiry {
-        let is_storage = self.name.starts_with(DEVICE_PREFIX)
+        let is_storage = self.is_device()
             || (self.agent == Agent::Ocf
                 && STORAGE_AGENTS.iter().any(|agent| self.program().ends_with(agent)));
         if (self.allow_overlap || is_storage) && !self.needs_quorum {
             OnExpiry::Continue
-        } else if self.needs_quorum || self.stop.is_some() {
+        } else if self.needs_quorum || (self.stop.is_some() && self.agent != Agent::Qemu) {
             // A resource with a `stop` may be more than its processes, such as a container or an address.
             OnExpiry::Stop
         } else {
             OnExpiry::Suspend
         }
+    }
+
+    /// Whether the resource provides the block device of a LUN.
+    pub(crate) fn is_device(&self) -> bool {
+        self.name.starts_with(DEVICE_PREFIX)
     }
 
     /// A resource with plain commands and default settings.
@@ -288,6 +304,8 @@ impl ResourceSettings {
             environment: Vec::new(),
             start_timeout: None,
             stop_timeout: None,
+            migrate_timeout: None,
+            migrate: true,
             advertised: Timeouts::NONE,
             interval: Duration::from_secs(10),
             on_stop_failure: StopFailure::Block,
@@ -306,6 +324,16 @@ impl ResourceSettings {
         match operation {
             Operation::Run | Operation::Start => {
                 self.start_timeout.unwrap_or(START_TIMEOUT.max(self.advertised.start))
+            }
+            Operation::MigrateTo => self
+                .migrate_timeout
+                .unwrap_or(MIGRATE_TIMEOUT.max(self.advertised.migrate_to.unwrap_or_default())),
+            Operation::MigrateFrom => {
+                self.timeout(Operation::Start).max(self.advertised.migrate_from.unwrap_or_default())
+            }
+            // The guest's time comes first, and QEMU then needs some to quit.
+            Operation::Stop if self.agent == Agent::Qemu => {
+                self.stop_timeout.unwrap_or(GUEST_STOP_TIMEOUT) + STOP_TIMEOUT
             }
             Operation::Stop => self.stop_timeout.unwrap_or(STOP_TIMEOUT.max(self.advertised.stop)),
             _ if self.agent == Agent::Commands => self.interval,

@@ -202,7 +202,7 @@ pub(crate) enum Device {
 
 /// `[[group.resource]]`
 ///
-/// A resource has one of `ocf`, `systemd`, `run` and `start`. A command is a shell string, or an array of
+/// A resource has one of `ocf`, `systemd`, `qemu`, `run` and `start`. A command is a shell string, or an array of
 /// program and arguments. [Environment variables](../operating/clusters.md#environment-variables) name the
 /// group's LUNs.
 #[derive(Debug, Deserialize)]
@@ -216,6 +216,9 @@ pub(crate) struct Resource {
     pub(crate) params: Option<At<Variables>>,
     /// Unit to start, monitor and stop with `systemctl`; do not enable it.
     pub(crate) systemd: Option<At<String>>,
+    /// Command line of a [virtual machine](../operating/virtual-machines.md), without its disks. Line breaks count as
+    /// spaces.
+    pub(crate) qemu: Option<At<CommandLine>>,
     /// Long-running process; its exit is a failure.
     pub(crate) run: Option<At<CommandLine>>,
     /// Command that exits with 0 once the resource is up.
@@ -242,8 +245,13 @@ pub(crate) struct Resource {
     /// Limit for `start`, or for the first successful `monitor` of a `run` process.
     /// Default: `1m`, or [the agent's](../operating/clusters.md#ocf-agents).
     pub(crate) start_timeout: Option<At<String>>,
-    /// Limit for stopping; the process is then killed. Default: `20s`, or the agent's.
+    /// Limit for stopping; the process is then killed. Default: `20s`, the agent's, or `2m` for `qemu`.
     pub(crate) stop_timeout: Option<At<String>>,
+    /// `false` makes planned moves stop and start a resource that could
+    /// [migrate](../operating/virtual-machines.md#move-the-guest). Default: `true`.
+    pub(crate) migrate: Option<bool>,
+    /// Limit for sending the resource to another node; it then stays. Default: `10m`, or the agent's.
+    pub(crate) migrate_timeout: Option<At<String>>,
     /// Interval and timeout of `monitor`; agents and units get at least 20 seconds. Default: `10s`.
     pub(crate) interval: Option<At<String>>,
     /// `"move"` lets another node start the group although this resource [could not be

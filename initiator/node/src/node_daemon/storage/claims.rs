@@ -47,11 +47,15 @@ impl Task {
             return Err(Refusal::Unreachable(format!("no claim within {} s", limit.as_secs())));
         };
         let epoch = result?;
-        let environment = self.serve().map_err(|reason| Refusal::Unfit(reason.to_string()))?;
+        self.serve().map_err(|reason| Refusal::Unfit(reason.to_string()))?;
         let fenced_timeout = disks.iter().filter_map(Claimed::predecessor_timeout).max().unwrap_or_default();
         // A claim's lease lasts for nine tenths of its timeout.
         let fenced_lease = fenced_timeout * 9 / 10;
-        Ok(StorageEvent::Claimed { epoch, fenced_lease, environment, took: self.took() })
+        Ok(self.claimed_event(epoch, fenced_lease))
+    }
+
+    pub(super) fn claimed_event(&self, epoch: u32, fenced_lease: Duration) -> StorageEvent {
+        StorageEvent::Claimed { epoch, fenced_lease, environment: self.environment(), took: self.took() }
     }
 
     /// Formats the total latency of each claim step, such as `fence 1200 us`.

@@ -10,6 +10,7 @@ use tokio::sync::mpsc::{self, UnboundedSender};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::migration::Migrating;
 use super::{Task, Unit};
 use crate::cluster::keys::{Evidence, NodeId, Peers};
 use crate::cluster::membership::Secret;
@@ -38,6 +39,13 @@ pub(crate) enum StorageEvent {
         /// The latency of each step, for the log.
         took: String,
     },
+    /// This node is the LUNs' announced successor, and exports them with these environment variables. `Claimed` or
+    /// `NotReceived` follows.
+    Expecting(Vec<(String, String)>),
+    /// The LUNs will not be handed to this node.
+    NotReceived(String),
+    /// The result of `Command::HandOver`.
+    HandedOver(Result<(), String>),
     /// The LUNs could not be claimed.
     Refused(Refusal),
     /// A claim is suspended.
@@ -85,6 +93,16 @@ pub(crate) enum Command {
     Recall,
     /// Fence a node from the shared LUNs, and free its locks.
     Fence(NodeId, Evidence),
+    /// Let a successor read the LUNs.
+    Admit,
+    /// Carry what connects to this listener to that node.
+    Tunnel(tokio::net::UnixListener, NodeId),
+    /// Undo `Admit` and `Tunnel`.
+    Dismiss,
+    /// Hand the LUNs to this node. `StorageEvent::HandedOver` follows.
+    HandOver(NodeId),
+    /// Wait for the LUNs from this node. `StorageEvent::Expecting` or `StorageEvent::NotReceived` follows.
+    Expect(NodeId),
 }
 
 /// A handle to the task that manages a group's LUNs.
@@ -124,6 +142,7 @@ impl Storage {
             shared: spec.is_shared(),
             proxy_claim_count: 0,
             dying: false,
+            migrating: Migrating::default(),
             end: CancellationToken::new(),
         };
         let task = tasks::spawn(task.run(command_inbox, proxy_requests, inbox)).abort_handle();

@@ -39,6 +39,10 @@ pub(super) struct ProxyClaim {
 
 impl Task {
     pub(super) async fn help(&mut self, IncomingRequest { plea, mut stream }: IncomingRequest) {
+        if !self.redirects || self.migrating.source.is_some() {
+            let refusal = Reply::Refused("this node cannot forward the group's I/O now".into());
+            return drop(say(&mut stream, &refusal).await);
+        }
         let (number, result) = (plea.lun, self.claim_for_owner(&plea).await);
         let reply = match &result {
             Ok((claimed, key)) => {

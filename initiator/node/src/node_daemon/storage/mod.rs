@@ -8,6 +8,7 @@
 //! | `check` | whether a claim would succeed |
 //! | `claims` | claiming, and fencing on shared LUNs |
 //! | `serve` | NBD sockets, and parking |
+//! | `migration` | the handover to or from another node |
 //! | `served` | the device behind a socket |
 //! | `redirect` | access to an unreachable LUN through another node, if configured |
 //! | `help` | the same service for other nodes |
@@ -20,6 +21,7 @@ mod claims;
 mod handle;
 mod help;
 mod login;
+mod migration;
 mod notice;
 mod redirect;
 mod serve;
@@ -42,9 +44,10 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use handle::{Command, Storage, StorageContext, StorageEvent};
 pub(crate) use login::{LoginError, login_config};
+pub(crate) use migration::tunnel_socket;
 
 use super::policy::Moment;
-use super::relay::IncomingRequest;
+use super::relay::{IncomingRequest, Purpose};
 use super::settings::{LunSettings, Portals};
 use crate::block::io::is_restart;
 use crate::block::{BlockDevice, Event as DeviceEvent};
@@ -223,6 +226,7 @@ struct Task {
     proxy_claim_count: u64,
     /// The group's programs are being killed, and will not be restarted.
     dying: bool,
+    migrating: migration::Migrating,
     /// Cancelled to fail all requests to the group's exports.
     end: CancellationToken,
 }
@@ -244,11 +248,19 @@ impl Task {
             tokio::select! {
                 command = command_inbox.recv() => match command {
                     Some(Command::Claim(request)) => self.claim(&request).await,
-                    Some(Command::Killing) => self.dying = true,
+                    Some(Command::Killing) => {
+                        self.dying = true;
+                        self.migrating.stop().await;
+                    }
                     Some(Command::Release(when)) => (self.dying, free) = (true, when),
                     Some(Command::Redirect(helper)) => self.redirect(helper),
                     Some(Command::Recall) => self.recall().await,
                     Some(Command::Fence(node, evidence)) => self.fence(node, &evidence).await,
+                    Some(Command::Admit) => self.admit().await,
+                    Some(Command::Tunnel(listener, to)) => self.open_tunnel(listener, to),
+                    Some(Command::Dismiss) => self.dismiss().await,
+                    Some(Command::HandOver(to)) => self.hand_over(to),
+                    Some(Command::Expect(from)) => self.expect(from).await,
                     None => return,
                 },
                 () = &mut free => {
@@ -256,7 +268,11 @@ impl Task {
                     let trouble = self.leave().await;
                     self.report(StorageEvent::Released(trouble));
                 }
-                Some(asked) = proxy_requests.recv() => self.help(asked).await,
+                ended = self.migrating.ended() => self.end_step(ended),
+                Some(asked) = proxy_requests.recv() => match asked.plea.purpose {
+                    Purpose::Redirection => self.help(asked).await,
+                    Purpose::Migration => self.accept_tunnel(asked),
+                },
                 Some((unit, event)) = inbox.recv() => self.handle_event(unit, event).await,
             }
             self.show_path();
@@ -355,6 +371,8 @@ impl Task {
                 unit.trouble = format!("{name}: {reason}");
                 if self.holds && direct {
                     self.report(StorageEvent::Lost(reason));
+                } else if self.migrating.source.is_some() {
+                    self.report(StorageEvent::NotReceived(reason));
                 }
                 self.open(number, OPEN_PAUSE);
             }

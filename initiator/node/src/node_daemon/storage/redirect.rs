@@ -38,8 +38,13 @@ impl Task {
             Action::Ask { helper, over } => {
                 let addresses = self.context.cluster.addresses(helper).to_vec();
                 let group = self.name.clone();
-                let plea =
-                    ProxyRequest { node: self.context.node.number(), group, lun: number, over: over.0 };
+                let plea = ProxyRequest {
+                    node: self.context.node.number(),
+                    group,
+                    lun: number,
+                    over: over.0,
+                    purpose: relay::Purpose::Redirection,
+                };
                 let secret = self.context.secret.clone();
                 tokio::spawn(async move {
                     let answer = relay::ask(&addresses, &secret, &plea, device.geometry(), content_id).await;

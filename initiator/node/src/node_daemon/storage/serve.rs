@@ -6,6 +6,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunkeep_common::scsi::persistent::Key;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -14,7 +15,7 @@ use super::witnessed::{Witnessed, WriteHistory};
 use super::{Task, Unit, UnitEvent};
 use crate::block::{BlockDevice, Cause, Io};
 use crate::cluster::claim::Phase;
-use crate::cluster::claim::driver::{ClaimError, Claimed};
+use crate::cluster::claim::driver::{ClaimError, Claimed, SetDisk as _};
 use crate::cluster::lock::driver::{AcquireError, Locks, LocksConfig};
 use crate::cluster::redirect::Route;
 use crate::cluster::redirect::driver::Redirected;
@@ -55,8 +56,8 @@ enum ParkError {
 }
 
 impl Task {
-    /// Exports each LUN on its own socket. Returns the environment variables for the resources.
-    pub(super) fn serve(&mut self) -> Result<Vec<(String, String)>, ServeError> {
+    /// Exports each LUN on its own socket.
+    pub(super) fn serve(&mut self) -> Result<(), ServeError> {
         (self.dying, self.end) = (false, CancellationToken::new());
         if !self.context.sockets.exists() {
             // Recreate the socket directory, which was removed after the daemon started.
@@ -67,15 +68,14 @@ impl Task {
             let claimed = unit.claimed.clone().ok_or(ServeError::NoSession)?;
             let path = self.context.sockets.join(format!("{}-{number}.sock", self.group));
             let socket = Socket::bind(&path)?;
-            let (geometry, key) = (claimed.geometry(), claimed.status().borrow().key);
+            let geometry = claimed.geometry();
             unit.suspended = false;
-            unit.content_id = claimed.content_id();
             if self.shared {
                 unit.locks = Some(Locks::start(Arc::new(claimed.clone()), LocksConfig::default())?);
             }
             let mut device: Arc<dyn BlockDevice> = Arc::new(claimed);
-            if let (true, Some(key)) = (self.redirects, key) {
-                let (redirected, mut wanted) = Redirected::new(self.context.node, key, device);
+            if self.redirects {
+                let (redirected, mut wanted) = Redirected::new(self.context.node, Key::default(), device);
                 let unit_events = self.unit_events.clone();
                 tasks::spawn(async move {
                     while let Some(action) = wanted.recv().await {
@@ -97,10 +97,16 @@ impl Task {
                 }
             });
             unit.export = Some(export);
+            unit.adopt_claim();
         }
+        Ok(())
+    }
+
+    /// The environment variables that lead the resources to the exports.
+    pub(super) fn environment(&self) -> Vec<(String, String)> {
         let exports: Vec<_> = self.units.iter().filter_map(|unit| unit.export.as_ref()).collect();
         let variables = claimed::variables(&exports).into_iter();
-        Ok(variables.map(|(name, value)| (name, value.display().to_string())).collect())
+        variables.map(|(name, value)| (name, value.display().to_string())).collect()
     }
 
     /// Fails all requests if the group's programs are being killed while a LUN is unreachable. A process that
@@ -114,6 +120,7 @@ impl Task {
     /// Closes the sockets and parks the claimed LUNs. Returns a description of any problems.
     pub(super) async fn leave(&mut self) -> String {
         self.holds = false;
+        self.migrating.stop().await;
         let mut trouble = self.leave_units(1..self.units.len()).await;
         // Park the first LUN last, so that the next owner does not fence a LUN that is still being flushed.
         trouble.extend(self.leave_units(0..1).await);
@@ -146,6 +153,15 @@ impl Task {
 }
 
 impl Unit {
+    /// Notes what a redirection needs to know of the claim. A successor exports the LUN before it has one.
+    pub(super) fn adopt_claim(&mut self) {
+        let Some(claimed) = &self.claimed else { return };
+        self.content_id = claimed.content_id();
+        if let (Some(device), Some(key)) = (&self.device, claimed.status().borrow().key) {
+            device.granted(key);
+        }
+    }
+
     /// Stops exporting the LUN and releases (parks) its claim. Returns which writes were lost, if any, and the result
     /// of [`park`].
     fn leave(&mut self) -> impl Future<Output = (Option<String>, Result<(), ParkError>)> + Send + 'static {
@@ -189,7 +205,11 @@ impl Unit {
 /// lost writes.
 async fn park(claimed: &Claimed, suspended: bool, lost: &mut Option<String>) -> Result<(), ParkError> {
     match claimed.phase() {
-        Phase::Idle => return Ok(()),
+        Phase::Idle => {
+            // This withdraws a successor's announcement.
+            claimed.give_back().await;
+            return Ok(());
+        }
         Phase::Claiming => return Err(ParkError::Claiming),
         Phase::Lost => {}
         _ if claimed.lun().session().is_none() => return Err(ParkError::NoSession),

@@ -56,7 +56,8 @@ pub(crate) enum Standing {
 impl Expectation {
     /// `own` is the key that has replaced the announcement, once this node has begun to claim the LUN.
     pub(crate) fn standing(self, view: &View, own: Option<Key>) -> Standing {
-        let is_registered = self.announcement.find(&view.keys).is_some() || own.is_some_and(|own| view.has(own));
+        let is_registered =
+            self.announcement.find(&view.keys).is_some() || own.is_some_and(|own| view.has(own));
         let holder = view.holder_key().and_then(|key| view.claim(key));
         let Some(owner) = ClaimKey::of(self.owner).filter(|_| is_registered) else {
             return Standing::PassedOver;

@@ -190,7 +190,7 @@ impl View {
         let claims = holders.filter_map(|one| Some((one, ClaimKey::of(one.key)?)));
         let (ours, others): (Vec<_>, Vec<_>) = claims
             .filter(|(_, claim)| claim.cluster == cluster)
-            .partition(|(one, claim)| peers.have(claim.node, &one.transport_id));
+            .partition(|(one, claim)| peers.have_registered(*claim, &one.transport_id));
         let mut others =
             others.into_iter().filter(|(one, claim)| !is_parked_by_cli(*claim, &one.transport_id));
         let namesake = others.next().filter(|_| ours.is_empty());

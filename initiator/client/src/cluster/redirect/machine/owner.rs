@@ -120,6 +120,11 @@ impl Owner {
         }
     }
 
+    /// Sets the key of a claim that was granted only after this machine was created, as a successor's is.
+    pub const fn granted(&mut self, claim: Key) {
+        self.claim = claim;
+    }
+
     /// The current route of requests.
     #[must_use]
     pub const fn route(&self) -> Route {

@@ -66,6 +66,8 @@ pub(super) struct LeaseState {
     vacated: Option<u32>,
     /// Another member reports a resource that cannot be suspended and has not stopped.
     is_active_elsewhere: bool,
+    /// Another member may have a copy of a resource from a migration.
+    is_received_elsewhere: bool,
 }
 
 impl LeaseState {
@@ -106,6 +108,9 @@ impl Group {
     /// The lease for the group's guard.
     pub fn lease(&self) -> Lease {
         let mut lease = Lease::until(self.self_fence_at());
+        if self.departures.has_handed_over() {
+            return lease;
+        }
         if self.is_leased() {
             lease.suspend_at = self.lease.end();
         }
@@ -145,7 +150,8 @@ impl Group {
     }
 
     fn is_leased(&self) -> bool {
-        self.epoch.is_some()
+        (self.epoch.is_some() || self.stage == Stage::Receiving)
+            && !self.departures.has_handed_over()
             && self.spec.resources.iter().any(|resource| self.on_expiry(resource) != OnExpiry::Continue)
     }
 
@@ -165,6 +171,7 @@ impl Group {
             _ if without_quorum >= Some(GRACE) => Gate::Stop("it needs quorum"),
             OnExpiry::Stop if self.planned >= self.lease.end() => Gate::Stop("the lease has expired"),
             OnExpiry::Stop if self.lease.is_active_elsewhere || without_quorum.is_some() => Gate::Keep,
+            _ if self.lease.is_received_elsewhere => Gate::Keep,
             _ if (self.lease.clear_at(kind)..self.lease.end()).contains(&now) => Gate::Start,
             _ => Gate::Keep,
         }
@@ -175,6 +182,18 @@ impl Group {
         self.lease.asked = now;
         self.lease.has_rivals = !self.absent.is_empty();
         self.lease.longer_duration = None;
+    }
+
+    /// Renews the lease of a migration's destination, which has quorum together with the source. The source offers
+    /// the group only when all earlier leases have ended, and its own ends with the handover.
+    pub(super) fn renew_as_destination(&mut self, now: Moment) {
+        self.request_lease(now);
+        self.lease.has_rivals = false;
+        self.lease.renew(now);
+    }
+
+    pub(super) fn has_lease_expired(&self, now: Moment) -> bool {
+        now >= self.lease.end()
     }
 
     /// Records the length of the lease that the claim has cut off, as the LUN's claim record states it. A node
@@ -211,7 +230,7 @@ impl Group {
                 lease.renew(now);
             }
         }
-        let is_expired = self.is_leased() && now >= self.lease.end();
+        let is_expired = self.is_leased() && self.has_lease_expired(now);
         if std::mem::replace(&mut self.lease.is_expired, is_expired) != is_expired && self.stage == Stage::Up
         {
             if is_expired {
@@ -225,6 +244,7 @@ impl Group {
             }
         }
         self.lease.is_active_elsewhere = self.is_active_elsewhere(situation);
+        self.lease.is_received_elsewhere = others.iter().any(|(_, share)| share.is_receiving());
         self.observe_predecessor(situation);
     }
 

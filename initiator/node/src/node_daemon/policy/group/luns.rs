@@ -27,7 +27,7 @@ impl Group {
     /// If `is_member` is false, a shared group is released at once. The other nodes may already have fenced
     /// this node, and they do so only once, so its newly registered reservation key would never be removed.
     pub fn claimed(&mut self, now: Moment, epoch: u32, is_member: bool) {
-        if self.stage == Stage::Claiming {
+        if matches!(self.stage, Stage::Claiming | Stage::Receiving) {
             self.stage = Stage::Up;
             self.epoch = Some(epoch);
             self.begin_lease(now, epoch);
@@ -40,6 +40,7 @@ impl Group {
             let from =
                 self.predecessor.take().map(|node| format!(", taken over from {}", self.names.node(node)));
             self.emit(EventKind::Claimed, None, format!("epoch {epoch}{}", from.unwrap_or_default()));
+            self.arrive();
             if self.spec.is_shared() && !is_member {
                 self.leave("the other nodes may have continued without this one".into());
             }
@@ -201,6 +202,7 @@ impl Group {
         if self.stage == Stage::Releasing {
             self.stage = Stage::Away;
             self.epoch = None;
+            self.departures.reset();
             self.detour.redirected(None);
             (self.online, self.better, self.stuck, self.suspended) = (None, None, None, false);
             self.claim_at = self.claim_at.max(now);

@@ -3,6 +3,9 @@
 //! ```text
 //! Away ──Claim──> Claiming ──claimed──> Up ──> Down ──Release──> Releasing ──> Away
 //!   ^───refused────┘                     └─Kill─> Killing ──────────^
+//!
+//! Away ──Expect──> Receiving ──claimed──> Up
+//!                      └─Kill─> Killing
 //! ```
 //!
 //! The caller executes the [`Action`]s and reports their results. It calls `Group::plan` after every change,
@@ -13,14 +16,17 @@
 //! | `plan` | reactions to the nodes' reports |
 //! | `claims` | whether this node may claim the LUNs, and from whom |
 //! | `outsiders` | absent nodes that this node's quorum says nothing about |
+//! | `departure`, `arrival` | the two ends of a live migration |
 //! | `luns` | events of the LUNs |
 //! | `processes` | events of the resources |
 //! | `cleanup` | probes at start-up, failed stops and blocks |
 //! | `lease` | when resources may run, and how long a successor waits |
 //! | `reload` | new settings, and nodes whose settings conflict with this node's |
 
+mod arrival;
 mod claims;
 mod cleanup;
+mod departure;
 mod lease;
 mod luns;
 mod outsiders;
@@ -35,9 +41,11 @@ use std::time::Duration;
 
 use lunkeep_common::scsi::persistent::Key;
 
+use self::arrival::Arrival;
 use self::cleanup::Leftovers;
 pub(crate) use self::cleanup::can_block;
 pub use self::cleanup::{Cleaned, CleanupRequest, Consequence};
+use self::departure::Departures;
 pub use self::lease::Lease;
 use self::lease::LeaseState;
 use self::outsiders::Outsiders;
@@ -47,17 +55,20 @@ use super::action::Action;
 use super::desired_state::{LastClaim, Place};
 use super::detour::RedirectState;
 use super::failures::Failures;
+use super::migration::MigrationFailure;
 use super::names::Names;
 use super::notice::{EventKind, GroupEvent};
 use super::report::{Eligibility, Held, PAUSED, Phase, Share};
 use super::resources::{Gate, ResourceState, Resources};
 use crate::cluster::keys::NodeId;
-use crate::node_daemon::settings::{ClusterSettings, GroupSettings, LunSettings};
+use crate::node_daemon::settings::{ClusterSettings, GroupSettings, LunSettings, ResourceSettings};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Away,
     Claiming,
+    /// The group is migrating to this node, which has no claim yet.
+    Receiving,
     Up,
     Down,
     Killing {
@@ -142,6 +153,13 @@ pub struct Group {
     online: Option<Moment>,
     /// The failback candidate: a node with a higher preference for the group, and when it became eligible.
     better: Option<(NodeId, Moment)>,
+    departures: Departures,
+    arrival: Option<Arrival>,
+    migration_failure: Option<MigrationFailure>,
+    /// See [`DesiredState::stamp`](super::DesiredState::stamp).
+    stamp: u32,
+    /// The group's guest has powered itself off; see [`Group::take_power_off`].
+    is_powered_off: bool,
     actions: VecDeque<Action>,
     notices: VecDeque<GroupEvent>,
 }
@@ -193,6 +211,11 @@ impl Group {
             claim_at: Moment::ZERO,
             online: None,
             better: None,
+            departures: Departures::default(),
+            arrival: None,
+            migration_failure: None,
+            stamp: 0,
+            is_powered_off: false,
             actions: VecDeque::new(),
             notices: VecDeque::new(),
         }
@@ -206,8 +229,9 @@ impl Group {
     pub fn share(&self, now: Moment) -> Share {
         let phase = match self.stage {
             Stage::Away if self.leftovers.is_blocking() => Phase::Stopping,
-            Stage::Away => Phase::Away,
+            Stage::Away | Stage::Receiving => Phase::Away,
             Stage::Claiming => Phase::Claiming,
+            Stage::Up if self.departures.has_handed_over() => Phase::Stopping,
             Stage::Up if self.resources.all(ResourceState::Running) => Phase::Online,
             Stage::Up | Stage::Killing { again: true } => Phase::Starting,
             Stage::Down | Stage::Killing { again: false } | Stage::Releasing => Phase::Stopping,
@@ -234,6 +258,8 @@ impl Group {
         Share {
             luns: self.luns.clone(),
             obstacle: None,
+            migration: self.departures.report().or(self.arrival.map(Arrival::report)),
+            migration_failure: self.migration_failure.clone(),
             phase,
             fitness,
             epoch: self.epoch,
@@ -261,11 +287,18 @@ impl Group {
     }
 
     /// Whether an operator's `move` command (`place`) is obsolete, because the group has come online on this
-    /// node instead of the requested node.
+    /// node instead of the requested node, or has failed to migrate there.
     pub fn overtakes(&self, place: Place) -> bool {
         self.stage == Stage::Up
             && self.online.is_some()
+            && !self.departures.is_pending
+            && !self.departures.is_active()
             && matches!(place, Place::On(node) if node != self.me.number())
+    }
+
+    /// Returns true once after the group's guest has powered itself off. The caller then stops the group.
+    pub(crate) const fn take_power_off(&mut self) -> bool {
+        std::mem::replace(&mut self.is_powered_off, false)
     }
 
     /// When the target last confirmed the claim, or `None` while I/O is paused.
@@ -284,29 +317,40 @@ impl Group {
     }
 
     fn leave(&mut self, why: String) {
+        self.call_off(&why);
+        self.fail_arrival();
         self.stage = Stage::Down;
         self.emit(EventKind::Leaving, None, why);
     }
 
     fn kill(&mut self, why: impl Into<String>, again: bool) {
+        let again = again && !self.departures.is_committed();
+        let why = why.into();
         self.stage = Stage::Killing { again };
         self.online = None;
-        self.emit(EventKind::Killed, None, why);
+        self.emit(EventKind::Killed, None, why.clone());
         self.actions.retain(|action| matches!(action, Action::Claim { .. }));
         self.actions.push_back(Action::Kill { again });
+        self.interrupt_migration(why);
     }
 
     /// Issues the next start and stop actions. The goal is to run all resources in `Stage::Up`, and none in
     /// `Stage::Down`.
     fn advance(&mut self, now: Moment) {
         let up = match self.stage {
-            Stage::Up => true,
+            Stage::Up | Stage::Receiving => true,
             Stage::Down => false,
             _ => return,
         };
         let spec = Arc::clone(&self.spec);
-        let sure = self.confirmed >= self.claim_uncertain_at;
-        let gates: Vec<_> = spec.resources.iter().map(|resource| self.gate(now, resource)).collect();
+        self.settle_arrival();
+        let sure = self.confirmed >= self.claim_uncertain_at || self.stage == Stage::Receiving;
+        let gate = |(index, resource): (usize, &ResourceSettings)| {
+            let departing = self.departures.gate(index, resource.is_device());
+            let arriving = self.arrival.and_then(|arrival| arrival.gate(index, resource.is_device()));
+            departing.or(arriving).unwrap_or_else(|| self.gate(now, resource))
+        };
+        let gates: Vec<_> = spec.resources.iter().enumerate().map(gate).collect();
         while let Some(action) = self.resources.next(&spec.resources, &gates, up, sure, now) {
             match action {
                 Action::Start { resource } => self.emit(EventKind::Starting, Some(resource), ""),
@@ -317,7 +361,10 @@ impl Group {
                 }
                 _ => {}
             }
-            self.actions.push_back(action);
+            self.actions.push_back(match (action, self.arrival) {
+                (Action::Start { resource }, Some(arrival)) => arrival.start(resource),
+                _ => action,
+            });
         }
         if up && self.resources.all(ResourceState::Running) {
             if self.online.is_none() {

@@ -25,10 +25,15 @@ impl Group {
         if self.detour.recall(self.is_needed(now, situation)) {
             self.actions.push_back(Action::Recall);
         }
+        self.forget_arrival(situation);
+        self.departures.is_pending = false;
         match self.stage {
             Stage::Away if has_leftovers => {}
+            Stage::Receiving => self.continue_arrival(now, situation),
             Stage::Away => {
-                if let Some(over) = self.claims(now, situation, &placement) {
+                if !self.answer_offer(now, situation)
+                    && let Some(over) = self.claims(now, situation, &placement)
+                {
                     self.request_lease(now);
                     self.wants = None;
                     self.stage = Stage::Claiming;
@@ -40,6 +45,7 @@ impl Group {
                 self.kill("it has neither quorum nor a confirmed claim", false);
             }
             Stage::Up if self.has_newer_owner(situation) => self.lost(now, "another node has a later claim"),
+            Stage::Up if self.departures.is_committed() => self.finish_departure(now, situation),
             Stage::Up => self.stay(now, situation, &placement),
             Stage::Killing { again: true } if placement.owner != Some(self.me) => {
                 self.kill("it is no longer assigned to this node", false);
@@ -86,10 +92,16 @@ impl Group {
             self.trouble = None;
             self.claim_at = now;
         }
+        let stamp = wishes.stamp(&self.spec.name);
+        if std::mem::replace(&mut self.stamp, stamp) != stamp {
+            self.departures.forgive();
+            self.migration_failure = None;
+        }
         self.observe_blocks(wishes);
         self.answer(situation);
         let held = self.others(situation).into_iter().filter(|(_, share)| share.phase.holds());
-        let seen = held.filter_map(|(node, share)| Some((node, share.epoch?, &share.luns))).next_back();
+        let seen = held.filter_map(|(node, share)| Some((node, share.epoch?, &share.luns)));
+        let seen = seen.max_by_key(|(_, epoch, _)| *epoch);
         if let Some((node, epoch, luns)) = seen.filter(|_| !self.spec.is_shared()) {
             self.observe_claim(epoch, node, luns);
             self.outsiders.refused_by = None;
@@ -146,36 +158,42 @@ impl Group {
         }
     }
 
-    /// Replans a running group: stops it if it should no longer run on this node, and otherwise checks for a
-    /// lost path.
+    /// Replans a running group: moves or stops it if it should no longer run on this node, and checks for a lost
+    /// path.
     fn stay(&mut self, now: Moment, situation: &Situation, placement: &Placement) {
         if self.is_retiring() {
             return self.leave(RETIRING.to_owned());
         }
-        let elsewhere = placement.owner.filter(|owner| *owner != self.me);
-        if placement.owner != Some(self.me) {
-            let why = elsewhere.map_or("it is not assigned to any node".to_owned(), |node| {
-                format!("it is assigned to {}", self.names.node(node))
-            });
-            return self.leave(why);
+        let Some(owner) = placement.owner else { return self.leave("it is not assigned to any node".into()) };
+        self.check_destination(now, situation);
+        if owner != self.me {
+            self.move_to(now, owner, format!("it is assigned to {}", self.names.node(owner)), situation);
+        } else if let Some(node) = self.failback(now, situation, placement) {
+            self.move_to(now, node, format!("{} is preferred", self.names.node(node)), situation);
+        } else {
+            self.call_off("it is to stay here");
         }
+        if self.stage == Stage::Up {
+            self.handle_lost_path(now, situation);
+        }
+    }
+
+    /// The preferred node to which the group should return now, if any.
+    fn failback(&mut self, now: Moment, situation: &Situation, placement: &Placement) -> Option<NodeId> {
         let can_move = situation.quorate && situation.wishes.blockers(&self.spec.name).next().is_none();
         let best = placement.best.filter(|best| *best != self.me && can_move);
         self.better = best.map(|best| match self.better {
             Some((node, since)) if node == best => (node, since),
             _ => (best, now),
         });
-        if let (Some((node, since)), Failback::After(wait), Some(_)) =
-            (self.better, self.spec.failback, self.online)
-            && now.saturating_sub(since) >= wait
-        {
-            return self.leave(format!("{} is preferred", self.names.node(node)));
-        }
-        self.handle_lost_path(now, situation);
+        let (node, since) = self.better?;
+        let Failback::After(wait) = self.spec.failback else { return None };
+        let is_online = self.online.is_some() || self.departures.is_active();
+        (is_online && now.saturating_sub(since) >= wait).then_some(node)
     }
 
     /// Redirects I/O or gives up the group when its LUNs are unreachable from here.
-    fn handle_lost_path(&mut self, now: Moment, situation: &Situation) {
+    pub(super) fn handle_lost_path(&mut self, now: Moment, situation: &Situation) {
         let others = Share { fitness: Eligibility::Failed, ..Share::default() };
         let other = self.suspended.then(|| {
             // Look for another node that can reach the LUNs. Exclude nodes whose I/O for this shared group is

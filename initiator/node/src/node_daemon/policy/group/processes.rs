@@ -2,7 +2,8 @@
 
 use super::cleanup::can_block;
 use super::{Action, Group, Stage};
-use crate::node_daemon::outcome::ResourceError;
+use crate::node_daemon::agent::Agent;
+use crate::node_daemon::outcome::{Exit, ResourceError};
 use crate::node_daemon::policy::{EventKind, Moment, ResourceState, Verdict};
 
 impl Group {
@@ -20,8 +21,23 @@ impl Group {
         if !matches!(self.resources.state(resource), ResourceState::Starting | ResourceState::Running) {
             return;
         }
+        let is_guest =
+            self.spec.resources.get(resource).is_some_and(|resource| resource.agent == Agent::Qemu);
+        let has_powered_off = is_guest && *reason == ResourceError::Ended(Exit::Code(0));
         self.resources.set(resource, ResourceState::Broken);
+        if has_powered_off && self.stage == Stage::Up && !self.departures.is_committed() {
+            self.is_powered_off = true;
+            self.leave("the guest has powered itself off".into());
+            return self.advance(now);
+        }
         self.emit(EventKind::Failed, Some(resource), reason.to_string());
+        self.not_received(reason.to_string());
+        if let ResourceError::MigrateFrom(_) = reason {
+            self.record_migration_failure(format!("{reason}, so it is started afresh"));
+        }
+        if self.departures.is_sending(resource) {
+            self.fail_departure(now, format!("it has failed here: {reason}"));
+        }
         if self.stage == Stage::Up {
             let verdict = if permanent {
                 Verdict::GiveUp(self.failures.ban(now, &self.spec))
@@ -71,9 +87,17 @@ impl Group {
         (self.leftovers.cleaning, self.leftovers.retrying) = (false, false);
         // Pending starts and stops were planned for the resources that were running.
         self.actions.retain(|action| !matches!(action, Action::Start { .. } | Action::Stop { .. }));
+        if matches!(self.stage, Stage::Up | Stage::Receiving) {
+            self.interrupt_migration("it was killed by its watchdog".into());
+        }
         match self.stage {
             Stage::Killing { again: true } => self.stage = Stage::Up,
             Stage::Killing { again: false } | Stage::Down => self.stage = Stage::Down,
+            Stage::Receiving => {
+                self.record_migration_failure("it was killed by its watchdog".into());
+                self.stage = Stage::Down;
+            }
+            Stage::Up if self.departures.is_committed() => self.stage = Stage::Down,
             Stage::Up => {
                 self.emit(EventKind::Killed, None, "by its watchdog");
                 self.count_kill(now);
@@ -90,7 +114,7 @@ impl Group {
         if self.stage == Stage::Up {
             self.count_kill(now);
         } else if self.stage != Stage::Down {
-            return;
+            return self.not_received(why.to_owned());
         }
         self.kill(why, self.stage == Stage::Up);
     }

@@ -53,7 +53,9 @@ impl Group {
         let Some(Pending::Settings(next)) = self.pending.clone() else { return };
         // Queued actions and events name resources by their present indices.
         let is_quiet = self.actions.is_empty() && self.notices.is_empty();
-        let is_steady = matches!(self.stage, Stage::Away | Stage::Claiming | Stage::Up);
+        let is_steady = matches!(self.stage, Stage::Away | Stage::Claiming | Stage::Up)
+            && !self.departures.is_active()
+            && !self.arrival.is_some_and(super::Arrival::is_active);
         if is_quiet && is_steady && self.resources.are_outdated_stopped() {
             self.resources.replace(&next.resources, |name| self.spec.position(name));
             self.spec = next;

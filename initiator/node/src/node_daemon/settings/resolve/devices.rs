@@ -76,7 +76,7 @@ fn resource(lun: &LunSettings, link: &Path) -> ResourceSettings {
 /// The command that fails the I/O left in flight when a device resource is killed. `None` for other
 /// resources.
 pub(in crate::node_daemon) fn abort(resource: &ResourceSettings) -> Option<Vec<String>> {
-    let mut words = resource.stop.clone().filter(|_| resource.name.starts_with(DEVICE_PREFIX))?;
+    let mut words = resource.stop.clone().filter(|_| resource.is_device())?;
     *words.get_mut(2)? = "abort".into();
     Some(words)
 }

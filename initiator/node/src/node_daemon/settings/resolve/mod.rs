@@ -1,6 +1,7 @@
 //! Validates the tables of the file and builds the settings from them.
 
 pub(super) mod devices;
+mod guests;
 mod resources;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -398,6 +399,7 @@ impl Resolver<'_> {
             devices.extend(self.device(table, lun, &spec, devices.len()));
             luns.push(spec);
         }
+        self.check_guests(table, secret);
         let resources = devices::prepend(devices, self.resources(table));
         GroupSettings {
             name,

@@ -1,4 +1,4 @@
-//! Validates `[[group.resource]]` tables, and gives OCF agents and systemd units their commands.
+//! Validates `[[group.resource]]` tables, and gives OCF agents, systemd units and QEMU guests their commands.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -109,10 +109,15 @@ impl Resolver<'_> {
             environment: self.variables("", table.env.as_ref()),
             start_timeout: self.optional_time(table.start_timeout.as_ref(), SECOND..=24 * HOUR),
             stop_timeout: self.optional_time(table.stop_timeout.as_ref(), Duration::ZERO..=24 * HOUR),
+            migrate_timeout: self.optional_time(table.migrate_timeout.as_ref(), SECOND..=24 * HOUR),
+            migrate: table.migrate.unwrap_or(true),
             interval: self.time(table.interval.as_ref(), defaults.interval, intervals),
             on_stop_failure: on_stop_failure.unwrap_or(defaults.on_stop_failure),
             ..defaults
         };
+        if let Some(line) = &table.qemu {
+            return self.guest(table, line, resource);
+        }
         let [start, stop, monitor] = match (&table.ocf, &table.systemd) {
             (None, None) => return self.own_commands(table, resource),
             (Some(name), None) => self.ocf(group.name.get_ref(), table, name, &mut resource),
@@ -147,7 +152,7 @@ impl Resolver<'_> {
                 self.problem(
                     table.name.span(),
                     "this resource does nothing",
-                    "add `ocf`, `systemd`, `run` for a long-running process, or `start` for a command that exits",
+                    "add `ocf`, `systemd`, `qemu`, `run` for a long-running process, or `start` for a command that exits",
                 );
                 return None;
             }
@@ -157,7 +162,7 @@ impl Resolver<'_> {
         Some(ResourceSettings { start, stop, monitor, ..resource })
     }
 
-    fn words(&mut self, words: &At<CommandLine>) -> Option<Vec<String>> {
+    pub(super) fn words(&mut self, words: &At<CommandLine>) -> Option<Vec<String>> {
         let list = match words.get_ref() {
             CommandLine::Line(line) if line.trim().is_empty() => Vec::new(),
             CommandLine::Line(line) => vec!["/bin/sh".to_owned(), "-c".to_owned(), line.clone()],

@@ -8,6 +8,9 @@
 //!
 //! When the group is killed, its guard runs the `stop` commands; see `cleanup`.
 
+mod migration;
+mod task;
+
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,18 +18,20 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, spawn_blocking};
-use tokio::time::{sleep, timeout};
+use tokio::task::AbortHandle;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::agent::{Agent, NOT_EXECUTABLE, NOT_FOUND, Operation};
+use self::migration::LastLines;
+pub(crate) use self::migration::{Order, Route};
+use self::task::ResourceTask;
+use super::agent::Operation;
 use super::cleanup::{self, Cleanup};
-use super::guard::{Farewell, Guard, Guards, Listener, Record, Run, Stops};
-use super::outcome::{Exit, ResourceError};
-use super::policy::{Cleaned, CleanupRequest, Lease, Moment, can_block};
-use super::settings::{GroupSettings, OnExpiry, ResourceSettings, Start};
+use super::guard::{Farewell, Guard, Guards, Listener, Record, Stops};
+use super::outcome::ResourceError;
+use super::policy::{Attempt, Cleaned, CleanupRequest, Lease, Moment, can_block};
+use super::settings::GroupSettings;
 use crate::cluster::membership::driver::now;
-use crate::limits::{GUARD_PAUSE, GUARD_REST, PAUSE_DETECTION_MAX, READY_PAUSE};
+use crate::limits::{GUARD_PAUSE, GUARD_REST};
 use crate::tasks;
 
 /// An event from a group's resources. Each `usize` is a resource's ID, which is its index until a reload.
@@ -42,6 +47,10 @@ pub(crate) enum ResourceEvent {
     },
     /// An attempt to stop the resource has finished.
     Stopped(usize, Result<(), ResourceError>),
+    /// The resource is ready to arrive from another node.
+    Receiving,
+    /// The resource was sent to another node, or runs on here.
+    Sent(Attempt, Result<(), ResourceError>),
     /// All processes of the group are dead.
     Killed,
 }
@@ -87,6 +96,9 @@ pub(crate) struct ResourceRunner {
     life: u32,
     /// By resource ID: a token that is cancelled to stop the resource.
     stops: HashMap<usize, CancellationToken>,
+    /// By resource ID: where the steps of a migration go.
+    orders: HashMap<usize, UnboundedSender<Order>>,
+    last_lines: LastLines,
     tasks: Vec<AbortHandle>,
 }
 
@@ -101,6 +113,12 @@ impl ResourceRunner {
         listener: Listener,
         events: EventSender,
     ) -> Self {
+        let last_lines = LastLines::default();
+        let recorded = last_lines.clone();
+        let listener: Listener = Arc::new(move |label, line| {
+            recorded.record(label, &line);
+            listener(label, line);
+        });
         Self {
             records: cleanup::directory(state).join(&spec.name),
             ids: (0..spec.resources.len()).collect(),
@@ -121,6 +139,8 @@ impl ResourceRunner {
             next_idle_guard_at: Moment::ZERO,
             life: 0,
             stops: HashMap::new(),
+            orders: HashMap::new(),
+            last_lines,
             tasks: Vec::new(),
         }
     }
@@ -245,7 +265,8 @@ impl ResourceRunner {
         drop(self.guard());
     }
 
-    pub(crate) fn start(&mut self, resource: usize) {
+    /// Starts a resource or, with `arrival`, prepares for it to arrive from another node.
+    pub(crate) fn start(&mut self, resource: usize, arrival: Option<Route>) {
         let Some(spec) = self.spec.resources.get(resource).cloned() else { return };
         let id = self.id(resource);
         self.stops.remove(&id);
@@ -267,7 +288,12 @@ impl ResourceRunner {
             (path, Record { boot: Some(Record::this_boot()), ..record })
         });
         self.has_records |= record.is_some();
+        let (sender, orders) = mpsc::unbounded_channel();
+        self.orders.insert(id, sender);
         let task = ResourceTask {
+            orders,
+            last_lines: self.last_lines.clone(),
+            variables: Vec::new(),
             record,
             has_started: false,
             start_not_run: false,
@@ -281,7 +307,24 @@ impl ResourceRunner {
             permanent_failure: false,
         };
         self.tasks.retain(|task| !task.is_finished());
-        self.tasks.push(tasks::spawn(task.run(id, stop, self.reporter())).abort_handle());
+        self.tasks.push(tasks::spawn(task.run(id, arrival, stop, self.reporter())).abort_handle());
+    }
+
+    /// Passes a step of a migration to a resource's task, unless that has ended.
+    pub(crate) fn order(&self, resource: usize, order: Order) {
+        if let Some(orders) = self.orders.get(&self.id(resource)) {
+            drop(orders.send(order));
+        }
+    }
+
+    pub(crate) fn needs_tunnel(&self) -> bool {
+        self.spec.needs_tunnel()
+    }
+
+    /// The latest line that the command which sends a resource has printed.
+    pub(crate) fn progress(&self) -> Option<String> {
+        let resource = self.spec.resources.get(self.spec.migrating().next()?)?;
+        self.last_lines.of(&Operation::MigrateTo.label(&resource.name), 1).pop()
     }
 
     /// Stops a resource, even if it is still starting.
@@ -323,6 +366,7 @@ impl ResourceRunner {
         self.next_idle_guard_at = now() + GUARD_PAUSE;
         self.tasks.drain(..).for_each(|task| task.abort());
         self.stops.clear();
+        self.orders.clear();
         self.has_records = false;
         self.farewell = None;
         let ended = CancellationToken::new();
@@ -367,218 +411,5 @@ impl ResourceRunner {
         let events = self.events.clone();
         // Ignore a failed send: the receiver is dropped during shutdown.
         move |event| drop(events.send((group, life, event)))
-    }
-}
-
-/// The task of one resource.
-struct ResourceTask {
-    spec: ResourceSettings,
-    guard: Guard,
-    environment: Vec<(String, String)>,
-    record: Option<(PathBuf, Record)>,
-    has_started: bool,
-    /// The `start` command could not be executed.
-    start_not_run: bool,
-    io: watch::Receiver<IoState>,
-    /// The process of a `run` resource.
-    process: Option<Run>,
-    /// The running `start`, `stop` or `monitor` command.
-    helper: Option<Run>,
-    /// Whether the running command is `start`.
-    is_starting: bool,
-    /// A retry on this node cannot succeed.
-    permanent_failure: bool,
-}
-
-impl ResourceTask {
-    async fn run(mut self, id: usize, stop: CancellationToken, report: impl Fn(ResourceEvent) + Sync) {
-        let failed = async {
-            while let Err(error) = self.start().await {
-                // The guard holds the next attempt back until the lease is renewed.
-                if error != ResourceError::Ended(Exit::Expired) {
-                    return error;
-                }
-            }
-            self.has_started = true;
-            report(ResourceEvent::Started(id));
-            self.watch().await
-        };
-        tokio::select! {
-            error = failed => report(ResourceEvent::Failed { id, error, permanent: self.permanent_failure }),
-            () = stop.cancelled() => {}
-        }
-        stop.cancelled().await;
-        let mut stopped = self.stop().await;
-        if stopped.is_ok() || self.is_assumed_never_started() {
-            stopped = stopped.and(self.forget().await);
-        }
-        report(ResourceEvent::Stopped(id, stopped));
-    }
-
-    /// Whether the resource is assumed never to have started, so that a failure of `stop` can be ignored.
-    /// Requires that `start` did not succeed, and one of the following: `start` could not be executed, the
-    /// failure is permanent, or there is no `monitor` command to detect a partial start.
-    fn is_assumed_never_started(&self) -> bool {
-        let unverifiable = self.start_not_run || self.spec.monitor.is_none() || self.permanent_failure;
-        !self.has_started && !self.is_starting && matches!(self.spec.start, Start::Command(_)) && unverifiable
-    }
-
-    async fn forget(&mut self) -> Result<(), ResourceError> {
-        let Some((path, _)) = self.record.take() else { return Ok(()) };
-        let removed = spawn_blocking(move || Record::remove(&path)).await;
-        removed.map_err(io::Error::from).flatten().map_err(|error| ResourceError::Record(error.to_string()))
-    }
-
-    async fn start(&mut self) -> Result<(), ResourceError> {
-        let limit = self.spec.timeout(Operation::Start);
-        match self.spec.start.clone() {
-            Start::Command(words) => {
-                self.is_starting = true;
-                let started = self.command(Operation::Start, &words).await;
-                // Leave `is_starting` set if the `start` command timed out, because its process may still be
-                // alive.
-                self.is_starting = self.helper.is_some();
-                started
-            }
-            Start::Process(words) => {
-                let mut process = self.launch(Operation::Run, &words);
-                // Save the process handle before waiting for `exec`, so that the resource can be stopped
-                // during the wait.
-                self.process = Some(process.clone());
-                process.began().await?;
-                timeout(limit, self.ready()).await.unwrap_or(Err(ResourceError::NotReady(limit)))
-            }
-        }
-    }
-
-    /// Repeats the `monitor` command of a `run` resource until it succeeds. Fails if the resource's process
-    /// exits first.
-    async fn ready(&mut self) -> Result<(), ResourceError> {
-        let Some(words) = self.spec.monitor.clone() else { return Ok(()) };
-        let mut process = self.process.clone();
-        let ready = async {
-            while self.command(Operation::Monitor, &words).await.is_err() {
-                sleep(READY_PAUSE).await;
-            }
-        };
-        tokio::select! {
-            () = ready => Ok(()),
-            exit = ended(&mut process) => Err(exit),
-        }
-    }
-
-    /// Waits until the resource fails, and returns the reason.
-    async fn watch(&mut self) -> ResourceError {
-        let mut process = self.process.clone();
-        let failed = async {
-            let Some(words) = self.spec.monitor.clone() else { return std::future::pending().await };
-            loop {
-                sleep(self.spec.interval).await;
-                drop(self.io.wait_for(|io| io.confirmed.is_some()).await);
-                let began = now();
-                if let Err(reason) = self.command(Operation::Monitor, &words).await
-                    && !self.was_paused_since(began).await
-                {
-                    return ResourceError::Monitor(reason.into());
-                }
-            }
-        };
-        tokio::select! {
-            reason = failed => reason,
-            reason = ended(&mut process) => reason,
-        }
-    }
-
-    /// Whether the group's I/O was paused at any time since `began`. If so, the caller ignores a `monitor`
-    /// failure. A pause is not detected immediately, so first wait until either a pause is reported or the
-    /// target confirms the claim again.
-    async fn was_paused_since(&mut self, began: Moment) -> bool {
-        let failed = now();
-        let is_known = self.io.wait_for(|io| io.confirmed.is_none_or(|at| at > failed));
-        drop(timeout(PAUSE_DETECTION_MAX, is_known).await);
-        let io = *self.io.borrow();
-        let was_paused = io.confirmed.is_none() || io.resumed >= began;
-        if was_paused {
-            self.permanent_failure = false;
-        }
-        was_paused
-    }
-
-    async fn stop(&mut self) -> Result<(), ResourceError> {
-        let limit = self.spec.timeout(Operation::Stop);
-        if let Some(mut helper) = self.helper.take() {
-            helper.kill();
-            // `stop` must not overlap with `start`.
-            if self.is_starting && timeout(limit, helper.ended()).await.is_err() {
-                return Err(ResourceError::StartUnkillable);
-            }
-        }
-        let result = match self.spec.stop.clone() {
-            Some(words) => {
-                self.command(Operation::Stop, &words).await.map_err(|error| ResourceError::Stop(error.into()))
-            }
-            None => Ok(()),
-        };
-        let Some(mut process) = self.process.take() else { return result };
-        if self.spec.stop.is_none() || result.is_err() {
-            process.terminate();
-        }
-        if timeout(limit, process.ended()).await.is_err() {
-            process.kill();
-            // A process that is blocked on an unreachable LUN cannot exit until its I/O fails. Return an
-            // error in that case, so that the daemon kills the whole group and fails the I/O.
-            if timeout(limit, process.ended()).await.is_err() {
-                return Err(ResourceError::Unkillable);
-            }
-        }
-        Ok(())
-    }
-
-    /// Runs a command to completion, or kills it at its timeout.
-    async fn command(&mut self, operation: Operation, words: &[String]) -> Result<(), ResourceError> {
-        let (agent, limit) = (self.spec.agent, self.spec.timeout(operation));
-        let run = self.launch(operation, words);
-        let helper = self.helper.insert(run);
-        let Ok(exit) = timeout(limit, helper.ended()).await else {
-            helper.kill();
-            return Err(ResourceError::Timeout(limit));
-        };
-        self.helper = None;
-        if operation == Operation::Start {
-            self.start_not_run = matches!(exit, Exit::NotStarted(_) | Exit::Code(NOT_EXECUTABLE | NOT_FOUND));
-        }
-        let is_permanent = match exit {
-            Exit::Code(code) => agent.is_permanent(code),
-            // An agent that cannot be executed for `start` is not installed, so a retry would fail too.
-            Exit::NotStarted(_) => agent != Agent::Commands && operation == Operation::Start,
-            _ => false,
-        };
-        if is_permanent && operation != Operation::Stop {
-            self.permanent_failure = true;
-        }
-        exit.judge(agent, operation)
-    }
-
-    fn launch(&self, operation: Operation, words: &[String]) -> Run {
-        let launch = self.spec.launch(operation, words, &self.environment);
-        let starts = matches!(operation, Operation::Run | Operation::Start);
-        let record = self.record.clone().filter(|_| starts);
-        let suspends = starts && self.spec.on_expiry() != OnExpiry::Continue;
-        // Kill a command's leftover processes, except after `start`, whose background processes are the
-        // resource itself.
-        self.guard.launch(
-            operation.label(&self.spec.name),
-            launch,
-            operation != Operation::Start,
-            suspends,
-            record,
-        )
-    }
-}
-
-async fn ended(process: &mut Option<Run>) -> ResourceError {
-    match process {
-        Some(process) => process.ended().await.into(),
-        None => std::future::pending().await,
     }
 }
