@@ -9,6 +9,7 @@
 pub mod claim;
 pub mod coordinator;
 pub mod failover;
+pub mod handover;
 pub mod layout;
 pub mod lease;
 mod queue;
@@ -55,6 +56,7 @@ impl_search!(
     claim::Config,
     coordinator::Race,
     failover::Failover,
+    handover::Handover,
     layout::Layouts,
     lease::Leases,
     replay::Replay,

@@ -5,6 +5,7 @@
 //! one without. `--full` also checks runs with two disconnects.
 
 mod failover;
+mod handover;
 mod lease;
 mod replay;
 mod rivals;

@@ -130,17 +130,22 @@ fn interrupted_release_says_that_the_lun_stays_reserved() {
 #[test]
 fn signal_ends_an_early_command_whose_requests_wait_for_the_grant() {
     let rig = Rig::new();
-    let _owner = start_holder(&rig, "claim");
     let script = "echo socket $NBD_SOCKET; exec sleep 600";
+    let owner = start(&rig, "claim", script);
+    let owned = json!({ "socket": value(&owner, "socket") });
     let words = "claim --wait --early --patience 600";
     let mut early = Daemon::start(&mut command(&rig, &rig.target.url(0), "next", words, script));
     let export = json!({ "socket": value(&early, "socket") });
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let _disk = runtime.block_on(async {
+    let _disks = runtime.block_on(async {
+        let write = || Io::Write { offset: 0, data: vec![7; 512].into(), force_unit_access: false };
+        // An owner with unflushed writes keeps the LUN.
+        let owned = connect(&owned).await.unwrap();
+        owned.submit(write()).await.unwrap();
         let disk = connect(&export).await.unwrap();
-        let read = timeout(Duration::from_millis(500), disk.submit(Io::Read { offset: 0, len: 512 })).await;
-        assert!(read.is_err(), "the read was answered without a claim");
-        disk
+        let written = timeout(Duration::from_millis(500), disk.submit(write())).await;
+        assert!(written.is_err(), "the write was answered without a claim");
+        (owned, disk)
     });
     early.signal(Signal::TERM);
     assert_eq!(exit_code(&mut early), Some(143), "{early}");

@@ -3,6 +3,7 @@
 
 mod background;
 mod contention;
+mod handover;
 mod identity;
 mod interruptions;
 mod layouts;

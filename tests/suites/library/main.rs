@@ -4,6 +4,7 @@ mod api;
 mod availability;
 mod daemon;
 mod examples;
+mod handover;
 mod pair;
 mod power_cuts;
 mod replay;
