@@ -15,8 +15,22 @@ use crate::cli::output;
 const BUTTON_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause between two checks for a QEMU that is starting or exiting.
 const PROCESS_PAUSE: Duration = Duration::from_millis(10);
+/// How long `monitor` waits for a QEMU that is starting, so that an ordinary start logs no error.
+const START_PATIENCE: Duration = Duration::from_secs(2);
 
 pub(super) async fn monitor(guest: &Guest) -> Result<(), Error> {
+    let began = Instant::now();
+    loop {
+        match check(guest).await {
+            Err(Error::NotRunning | Error::NotListening) if began.elapsed() < START_PATIENCE => {
+                sleep(PROCESS_PAUSE).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn check(guest: &Guest) -> Result<(), Error> {
     let mut qmp = Qmp::connect(&guest.socket(Channel::Monitor)).await?;
     match qmp.run_state().await? {
         RunState::Inmigrate if !migration::query(&mut qmp).await?.is_listening_or_begun() => {
