@@ -12,6 +12,7 @@ mod fencing;
 mod firmware;
 mod first_light;
 mod gateways;
+mod guests_in_clusters;
 mod imports;
 mod kit;
 mod leases;
