@@ -200,9 +200,10 @@ fn simulate_changes(seed: u64, without: Without) -> Findings {
         world.run(Duration::from_secs(5));
         let mut removed = world.ids();
         removed.retain(|id| !world.spec.nodes.contains_key(id));
+        let spec = world.spec.clone();
         for id in removed {
             world.update_desired(world.ids()[0], |wishes| {
-                wishes.end_claim("g0", id);
+                wishes.declare_off(&spec, &spec.groups[0], id);
             });
         }
     }

@@ -110,6 +110,12 @@ fn runs_twice(page: &str, expected: &[&str]) {
     }
 }
 
+fn runs_with_qemu(page: &str, expected: &[&str]) {
+    if foreign::available(&["qemu-system-x86_64"]) {
+        runs_twice(page, expected);
+    }
+}
+
 /// Runs a page against a running server.
 fn runs_in_lab(page: &str, expected: &[&str]) {
     let script = format!("{LAB}{}lunkeep-target ctl --image disk.vhdx stop\n", commands(&read(page)));
@@ -146,6 +152,7 @@ pages! {
     tutorial: runs_twice "docs/start/tutorial.md" ["hello from node a", "PREEMPT AND ABORT", "node a is fenced"];
     from_tgt: runs_twice "docs/operating/from-tgt.md" ["Backing store path: disk.img"];
     clusters: runs_twice "docs/operating/clusters.md" ["b     member, drained", "b online data"];
+    virtual_machines: runs_with_qemu "docs/operating/virtual-machines.md" ["online  a     guest running", "online  b     guest running"];
     ci: runs_twice "docs/operating/ci.md" ["LUNKEEP Virtual Disk"];
     images: runs_twice "docs/operating/images.md" ["vhdx"];
     gateways: runs_with_ceph "docs/operating/ceph.md" ["the LUN is available", " down"];

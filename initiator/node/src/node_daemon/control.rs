@@ -133,7 +133,7 @@ pub(super) enum Rejection {
     Drained(String),
     #[error("{node} lacks {group}; give it the same file, and run `cluster reload` there")]
     NotConfigured { group: String, node: String },
-    #[error("{} cannot run {group}: {} {}", share.name, share.fitness, share.trouble.as_deref().unwrap_or_default())]
+    #[error("{} cannot run {group}: {}", share.name, share.trouble.as_deref().unwrap_or(&share.fitness))]
     Unfit { group: String, share: ShareStatus },
     #[error("{group} is not blocked on {node}")]
     NotBlocked { group: String, node: String },

@@ -93,13 +93,13 @@ impl Daemon {
             }
             AdminCommand::Undrain { node: name } => wishes.set_drained(node(name)?, false, voice),
             AdminCommand::Unblock { group: name, node: on } => {
-                group(name)?;
+                let group = group(name)?;
                 // A node that was removed from the file has only its number left.
                 let removed =
                     on.parse().ok().and_then(NodeId::new).filter(|id| !cluster.nodes.contains_key(id));
                 let id = node(on).or_else(|unknown| removed.ok_or(unknown))?;
                 let is_member = self.view.as_ref().is_some_and(|view| view.members.contains_key(&id));
-                let has_ended_claim = !is_member && wishes.end_claim(name, id);
+                let has_ended_claim = !is_member && wishes.declare_off(cluster, group, id);
                 if wishes.block(name, id) == Block::Active {
                     wishes.set_block(name, id, Block::Waived, self.me);
                 } else if !has_ended_claim {

@@ -122,6 +122,7 @@ impl Daemon {
         match news {
             StorageEvent::Path(path) => group.path(path),
             StorageEvent::Disk(disk) => drop(disks.insert(disk)),
+            StorageEvent::Parked(key) => group.found_parked(key),
             StorageEvent::Obstacle(found) => *obstacle = found,
             StorageEvent::Claimed { epoch, fenced_lease, environment, took } => {
                 self.journal.record(EventKind::ClaimTook, Some(&group.spec().name), None, took);

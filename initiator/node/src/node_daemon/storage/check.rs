@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::claim::driver::{ClaimError, Claimed};
-use crate::cluster::claim::{KeyKind, Phase};
+use crate::cluster::claim::{ClaimKey, KeyKind, Phase};
 use crate::iscsi::engine::Error;
 use crate::node_daemon::checks::{CHECK_INTERVAL, CHECK_LIMIT};
 use crate::node_daemon::settings::LunSettings;
@@ -24,6 +24,12 @@ pub(super) async fn repeat(
         let is_idle = matches!(claimed.status().borrow().phase, Phase::Idle | Phase::Lost);
         report(if is_idle { obstacle(claimed, spec, tag).await } else { None });
     }
+}
+
+/// The key with which a node of this cluster has parked the LUN, if one has.
+pub(super) async fn parked_key(claimed: &Claimed, tag: NonZeroU16) -> Option<ClaimKey> {
+    let view = timeout(CHECK_LIMIT, claimed.look()).await.ok()?.ok()?;
+    view.claim(view.holder_key()?).filter(|key| key.cluster == tag && key.kind == KeyKind::Parked)
 }
 
 async fn obstacle(claimed: &Claimed, spec: &LunSettings, tag: NonZeroU16) -> Option<String> {

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::migration::Migrating;
 use super::{Task, Unit};
-use crate::cluster::keys::{Evidence, NodeId, Peers};
+use crate::cluster::keys::{ClaimKey, Evidence, NodeId, Peers};
 use crate::cluster::membership::Secret;
 use crate::iscsi::engine::state::StateFolder;
 use crate::node_daemon::policy::{ClaimRequest, Moment, Refusal};
@@ -27,6 +27,8 @@ pub(crate) enum StorageEvent {
     Path(Result<(), String>),
     /// Reports which disk is behind one of the group's LUNs, as a checksum of the disk's identity.
     Disk(u32),
+    /// A node of this cluster had parked the first LUN with this key when this node logged in.
+    Parked(ClaimKey),
     /// Why a claim is expected to fail although every LUN has a session, or `None` if it is not.
     Obstacle(Option<String>),
     /// All LUNs are claimed.

@@ -51,8 +51,8 @@ use super::relay::{IncomingRequest, Purpose};
 use super::settings::{LunSettings, Portals};
 use crate::block::io::is_restart;
 use crate::block::{BlockDevice, Event as DeviceEvent};
-use crate::cluster::claim::Event;
 use crate::cluster::claim::driver::Claimed;
+use crate::cluster::claim::{ClaimKey, Event};
 use crate::cluster::lock::driver::Locks;
 use crate::cluster::membership::driver::now;
 use crate::cluster::redirect::driver::Redirected;
@@ -190,6 +190,7 @@ impl Drop for Unit {
 enum UnitEvent {
     Opened(Result<Claimed, LoginError>),
     Checked(Option<String>),
+    Parked(ClaimKey),
     Claim(Event),
     Device(DeviceEvent),
     /// The redirection state machine requests an action.
@@ -319,9 +320,17 @@ impl Task {
             drop(unit_events.send((number, UnitEvent::Opened(result))));
             if let Some(claimed) = claimed {
                 let checked = |obstacle| drop(unit_events.send((number, UnitEvent::Checked(obstacle))));
+                let checks = async {
+                    if number == 0
+                        && let Some(key) = check::parked_key(&claimed, context.cluster.tag).await
+                    {
+                        drop(unit_events.send((number, UnitEvent::Parked(key))));
+                    }
+                    check::repeat(&claimed, &spec, context.cluster.tag, checked).await;
+                };
                 tokio::select! {
                     () = listen(number, &claimed, &unit_events) => {}
-                    () = check::repeat(&claimed, &spec, context.cluster.tag, checked) => {}
+                    () = checks => {}
                 }
             }
         });
@@ -349,6 +358,7 @@ impl Task {
                 unit.trouble = reason.to_string();
                 self.open(number, OPEN_PAUSE);
             }
+            UnitEvent::Parked(key) => self.report(StorageEvent::Parked(key)),
             UnitEvent::Checked(obstacle) if obstacle == unit.obstacle => {}
             UnitEvent::Checked(obstacle) => {
                 unit.obstacle = obstacle;

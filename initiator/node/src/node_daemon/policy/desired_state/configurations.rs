@@ -43,6 +43,11 @@ impl DesiredState {
         self.configuration(node).is_some_and(|checksum| checksum != Some(own))
     }
 
+    /// The nodes whose configuration is on record, including those that were removed from the file.
+    pub(in crate::node_daemon::policy) fn configured_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.configurations.keys().filter_map(|&node| NodeId::new(node))
+    }
+
     pub(in crate::node_daemon::policy) fn knows_configuration(&self, node: NodeId) -> bool {
         self.configuration(node).is_some()
     }

@@ -8,6 +8,7 @@ use lunkeep_common::scsi::persistent::Key;
 use super::Group;
 use crate::cluster::keys::{ClaimKey, NodeId};
 use crate::limits::FENCE_SLACK;
+use crate::node_daemon::policy::desired_state::LastClaim;
 use crate::node_daemon::policy::{ClaimRequest, Held, Moment, Placement, Situation, Standing};
 use crate::node_daemon::settings::Isolated;
 
@@ -56,12 +57,13 @@ impl Group {
             }
         }
         let last = situation.wishes.last_claim(&self.spec.name).max(self.observed_claim);
+        let may_be_outdated = |last: LastClaim| !self.luns.contains(&last.lun) && !self.absent.is_empty();
         ClaimRequest {
             cluster: self.cluster,
             is_shared: self.spec.is_shared(),
             over,
             replaceable,
-            least_epoch: last.map_or(0, |last| last.epoch.saturating_add(1)),
+            least_epoch: last.map_or(0, |last| last.next_epoch(may_be_outdated(last))),
         }
     }
 

@@ -5,9 +5,10 @@
 //!
 //! * only the target renews this node's lease;
 //! * this node fences the outsider's claim only if it hears that the outsider has no quorum, or knows that the
-//!   claim has ended.
+//!   claim has ended;
+//! * this node does not move the group to other LUNs, on which it would not fence the outsider.
 //!
-//! Both are needed, because a node whose peers were restarted behind a partition knows of no outsider.
+//! The first two are both needed, because a node whose peers were restarted behind a partition knows of no outsider.
 
 use super::Group;
 use crate::cluster::keys::{ClaimKey, NodeId};
@@ -25,6 +26,8 @@ pub(super) struct Outsiders {
     pub(super) refused_by: Option<ClaimKey>,
     /// The outsider that may still run the group under that claim.
     holder: Option<NodeId>,
+    /// The key with which this node has found the first LUN parked when it logged in.
+    parked: Option<ClaimKey>,
 }
 
 impl Outsiders {
@@ -34,6 +37,7 @@ impl Outsiders {
             listed: cluster.nodes.keys().copied().collect(),
             refused_by: None,
             holder: None,
+            parked: None,
         }
     }
 }
@@ -64,6 +68,20 @@ impl Group {
             _ => claim.node,
         };
         (!self.spec.is_shared() && self.is_silent_outsider(holder, situation)).then_some(holder)
+    }
+
+    /// A silent outsider that may have claimed the group's former LUNs since the last claim that this node knows.
+    pub(super) fn outsider_on_other_luns(&self, situation: &Situation) -> Option<NodeId> {
+        let last = situation.wishes.last_claim(&self.spec.name)?;
+        if self.luns.contains(&last.lun) || last.configuration == self.outsiders.configuration {
+            return None;
+        }
+        situation.wishes.configured_nodes().find(|&node| self.is_silent_outsider(node, situation))
+    }
+
+    /// Records the key with which the first LUN is parked. Release 0.2.0 kept a group's epoch nowhere else.
+    pub(crate) const fn found_parked(&mut self, key: ClaimKey) {
+        self.outsiders.parked = Some(key);
     }
 
     pub(super) fn observe_outsiders(&mut self, situation: &Situation) {
@@ -97,7 +115,12 @@ impl Group {
     }
 
     pub(super) fn observe_claim(&mut self, epoch: u32, node: NodeId, luns: &[u32]) {
-        let claim = LastClaim::new(epoch, node, luns.first().copied().unwrap_or_default());
+        let claim = LastClaim::new(
+            epoch,
+            node,
+            luns.first().copied().unwrap_or_default(),
+            self.outsiders.configuration,
+        );
         self.observed_claim = self.observed_claim.max(Some(claim));
     }
 
@@ -106,11 +129,18 @@ impl Group {
     pub fn publish_claim(&self, wishes: &mut DesiredState) -> bool {
         let name = &self.spec.name;
         let mut has_changed = false;
+        let configuration = self.outsiders.configuration;
+        if let (Some(key), Some(&lun), None) =
+            (self.outsiders.parked, self.luns.first(), wishes.last_claim(name))
+        {
+            has_changed |= wishes.note_claim(name, LastClaim::new(key.epoch, key.node, lun, configuration));
+            wishes.end_claim(name, key.node);
+        }
         if let Some(claim) = self.observed_claim {
             has_changed |= wishes.note_claim(name, claim);
         }
         if let (Some(epoch), Some(&lun), false) = (self.epoch, self.luns.first(), self.spec.is_shared()) {
-            has_changed |= wishes.note_claim(name, LastClaim::new(epoch, self.me, lun));
+            has_changed |= wishes.note_claim(name, LastClaim::new(epoch, self.me, lun, configuration));
         }
         if self.is_away() && !self.leftovers.is_blocking() {
             has_changed |= wishes.end_claim(name, self.me);

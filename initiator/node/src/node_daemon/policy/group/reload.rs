@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::{Group, Stage};
 use crate::cluster::keys::NodeId;
-use crate::node_daemon::policy::{Report, Situation};
+use crate::node_daemon::policy::{DesiredState, Report, Situation};
 use crate::node_daemon::settings::GroupSettings;
 
 pub(super) const RETIRING: &str = "a reload has changed or removed it";
@@ -65,7 +65,9 @@ impl Group {
 
     /// Why this node must not claim the group, if another configuration contradicts its own.
     pub(super) fn find_conflict(&self, situation: &Situation) -> Option<String> {
-        if let Some(node) = self.holder_of_other_luns(situation) {
+        if let Some(node) =
+            self.holder_of_other_luns(situation).or_else(|| self.outsider_on_other_luns(situation))
+        {
             let name = self.names.node(node);
             let advice = self.unblock_advice(node);
             return Some(format!(
@@ -78,9 +80,9 @@ impl Group {
         members.chain(departed).find_map(|((node, report), is_member)| {
             let cause = self.contradiction(*node, report, is_member, situation)?;
             let remedy = if is_member {
-                "give all nodes the same file, and run `cluster reload` on each"
+                "give all nodes the same file, and run `cluster reload` on each".to_owned()
             } else {
-                "start that node with the same file, or restart this one if that node is off for good"
+                self.unblock_advice(*node)
             };
             Some(format!("{} {cause}; {remedy}", self.names.node(*node)))
         })
@@ -103,10 +105,11 @@ impl Group {
         let name = &self.spec.name;
         if let Some(share) = report.groups.get(name).filter(|_| node != self.me) {
             let differs = share.luns.iter().zip(&self.luns).any(|(theirs, ours)| theirs != ours);
-            // An absent node may have started the group since its last report, and no claim here fences it.
-            let last = situation.wishes.last_claim(name);
-            let is_declared_off = last.is_some_and(|last| last.has_ended && Some(last.epoch) == share.epoch);
-            if differs && (is_member || !(report.stays_away(name) || is_declared_off)) {
+            // An absent node may have started the group since its last report, and no claim here fences it. Any claim
+            // that it has not heard of has fenced it, or rests on an operator's word.
+            let epoch = |wishes: &DesiredState| wishes.last_claim(name).map(|last| last.epoch);
+            let is_superseded = epoch(&situation.wishes) > epoch(&report.wishes).max(share.epoch);
+            if differs && (is_member || !(report.stays_away(name) || is_superseded)) {
                 return Some(format!("has other LUNs for {name}"));
             }
         }
