@@ -106,9 +106,10 @@ fn live_migration_causes_no_io_errors() {
     let incoming = format!("{} -incoming tcp:127.0.0.1:5700", monitor(5602));
     let second = lab.claim_for_guest(2, &["--wait", "--early"], &incoming);
     lab.order(5602, "info status");
-    // `migrate` returns when the migration is complete. Quitting QEMU then releases the claim.
+    // `migrate` returns when the migration is complete. The disk changes hands at the destination's first write,
+    // and the source's `claim` then ends its QEMU.
     lab.order(5601, "migrate tcp:127.0.0.1:5700");
-    lab.order(5601, "quit");
+    first.wait_for_console("handed over to node 2");
     let moved = acknowledged(&first);
     second.wait_for_console(&format!("record {}", moved + 5));
     assert!(

@@ -123,20 +123,26 @@ fn standby_takes_over_lio_lun_only_after_owner_fails() {
     first.kill();
     assert_eq!(event(&second, "claimed")["epoch"], 2);
 
-    let mut third = start("3");
+    let third = start("3");
     event(&third, "waiting");
     second.signal(Signal::STOP);
     assert_eq!(event(&third, "claimed")["epoch"], 3);
     second.signal(Signal::CONT);
     assert_eq!(second.wait(TIMEOUT).and_then(|status| status.code()), Some(10), "{second}");
-    third.signal(Signal::TERM);
-    assert_eq!(third.wait(TIMEOUT).and_then(|status| status.code()), Some(0), "{third}");
+    let stop = |mut node: Daemon| {
+        node.signal(Signal::TERM);
+        assert_eq!(node.wait(TIMEOUT).and_then(|status| status.code()), Some(0), "{node}");
+    };
+    stop(third);
 
     let refused = run(lab.initiator_command().args(["read", &url, "--output", "/dev/null"]), TIMEOUT);
     assert!(refused.code() == Some(7) && refused.stderr.contains("--release"), "{refused}");
-    let early =
-        run(lab.initiator_command().args(["claim", &url, "--wait", "--early", "--", "true"]), TIMEOUT);
-    assert!(early.code() == Some(7) && early.stderr.contains("--early needs the LUN's size"), "{early}");
+    // A successor learns the size, because the owner opens reads for it.
+    let owner = start("4");
+    event(&owner, "claimed");
+    let early = lab.initiator(["claim", &url, "--json", "--wait", "--early", "--", "echo", "started"]);
+    assert!(early.contains("waiting") && early.contains("started"), "{early}");
+    stop(owner);
     lab.initiator(["claim", &url, "--layout", "last-mib", "--", "true"]);
     let migrated: Value =
         serde_json::from_str(&lab.initiator(["claim", &url, "--migrate", "--json"])).unwrap();
