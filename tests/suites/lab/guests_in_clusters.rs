@@ -201,7 +201,7 @@ fn a_panic_restarts_the_guest_and_a_power_off_does_not() {
     let Some(cluster) = Cluster::start() else { return };
     expect_writing(&cluster, 1);
     cluster.console.run("echo c >/proc/sysrq-trigger");
-    cluster.wait_for_event("the guest has panicked");
+    cluster.wait_for_event("it exited with code 1 (error: the guest has panicked");
     expect_writing(&cluster, 2);
 
     cluster.order("a", &["stop", "vm"]).expect_success();

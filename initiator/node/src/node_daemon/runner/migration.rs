@@ -154,9 +154,11 @@ impl ResourceTask {
     }
 
     /// Adds the last words of the failed `operation` to its error, so that `cluster move` can show them.
-    async fn explained(&self, error: ResourceError, operation: Operation) -> ResourceError {
+    pub(super) async fn explained(&self, error: ResourceError, operation: Operation) -> ResourceError {
         sleep(OUTPUT_DELAY).await;
-        match self.last_lines.of(&operation.label(&self.spec.name), 2) {
+        // The last line of a `qemu` action repeats what matters of the earlier ones.
+        let count = if self.spec.agent == Agent::Qemu { 1 } else { 2 };
+        match self.last_lines.of(&operation.label(&self.spec.name), count) {
             lines if lines.is_empty() => error,
             lines => ResourceError::Explained(error.into(), lines.join("; ")),
         }

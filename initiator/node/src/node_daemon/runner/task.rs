@@ -57,7 +57,7 @@ impl ResourceTask {
                 None => self.start(&self.spec.start.clone()).await,
             };
             if let Err(error) = started {
-                return error;
+                return self.explain_guest_exit(error).await;
             }
             self.has_started = true;
             report(ResourceEvent::Started(id));
@@ -66,7 +66,7 @@ impl ResourceTask {
                     Ok(route) => {
                         self.send(&route, |result| report(ResourceEvent::Sent(route.attempt, result))).await
                     }
-                    Err(error) => return error,
+                    Err(error) => return self.explain_guest_exit(error).await,
                 }
             }
         };
@@ -80,6 +80,14 @@ impl ResourceTask {
             stopped = stopped.and(self.forget().await);
         }
         report(ResourceEvent::Stopped(id, stopped));
+    }
+
+    /// A guest's exit code does not tell a panic from a mistake in its command line, but its last line does.
+    async fn explain_guest_exit(&self, error: ResourceError) -> ResourceError {
+        if self.spec.agent == Agent::Qemu && matches!(error, ResourceError::Ended(Exit::Code(1..))) {
+            return self.explained(error, Operation::Run).await;
+        }
+        error
     }
 
     /// Whether the resource is assumed never to have started, so that a failure of `stop` can be ignored.
