@@ -16,6 +16,7 @@ mod guests_in_clusters;
 mod imports;
 mod kit;
 mod leases;
+mod libvirt_clusters;
 mod logins;
 mod paths;
 mod reservations;
