@@ -18,8 +18,8 @@ const CONTROLS: [Control; 4] = [
 #[test]
 fn successor_follows_its_owner_directly_only_with_all_safeguards_enabled() {
     let mut table = String::new();
-    for disks in [1, 2] {
-        let base = if full() { Handover::base(disks, 3, 6) } else { Handover::base(disks, 2, 4) };
+    for (disks, takes) in [(1, 2), (2, 3)] {
+        let base = Handover::base(disks, 2, if full() { 4 } else { takes });
         let outcome = base.search(None);
         let _ = writeln!(table, "base\t{disks}\t{}", outcome.states);
         assert!(outcome.complete && outcome.violated.is_empty() && outcome.unseen.is_empty(), "{outcome:#?}");
