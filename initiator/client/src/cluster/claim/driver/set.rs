@@ -157,6 +157,7 @@ impl<D: SetDisk> ClaimSet<D> {
     ///
     /// # Errors
     /// The reason why a disk could not be claimed or kept.
+    #[expect(clippy::result_large_err, reason = "it is returned once for each attempt to claim")]
     pub async fn take_from(
         &self,
         departure: Option<EvictionProof>,

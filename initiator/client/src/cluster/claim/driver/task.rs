@@ -393,9 +393,8 @@ impl Task {
                 }
             }
             (Phase::Owned, _, Some((successor, _))) => {
-                if self.machine.park(*successor).is_ok() {
-                    self.machine.drained();
-                }
+                let Ok(()) = self.machine.park(*successor) else { return };
+                self.machine.drained();
             }
             // If the claim is suspended, a request to give it up (park it) waits until the reservation has
             // been checked again.
