@@ -178,7 +178,7 @@ impl fmt::Display for ClaimKey {
             KeyKind::Exclusive => write!(f, "node {node}, epoch {epoch}"),
             KeyKind::Parked => write!(f, "parked by node {node} after epoch {epoch}"),
             KeyKind::Shared => write!(f, "node {node}, incarnation {epoch}"),
-            KeyKind::Handed => write!(f, "handed to node {node} after epoch {epoch}"),
+            KeyKind::Handed => write!(f, "node {node}, the successor of epoch {epoch}"),
             KeyKind::Probe if Announcement::of_claim(*self).is_some() => {
                 write!(f, "node {node}, waiting for a handover")
             }

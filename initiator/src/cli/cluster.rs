@@ -226,7 +226,7 @@ async fn settle(path: &Path, order: &AdminCommand, seconds: u64) -> Result<(), F
     let mut last = Failure { exit: Exit::Lost, message: "the node daemon stopped responding".into() };
     let (failure, when) = match reach(path, order, Duration::from_secs(seconds), &mut last).await {
         Ok(Outcome::Reached) => return Ok(()),
-        Ok(Outcome::NotMigrated(failure)) => return Err(failure),
+        Ok(Outcome::Failed(failure)) => return Err(failure),
         Ok(Outcome::Prevented) => (last, String::new()),
         Ok(Outcome::TimedOut) => (last, format!(" after {seconds} s")),
         Err(failure) => (Failure { exit: Exit::Lost, ..failure }, String::new()),
@@ -240,7 +240,7 @@ enum Outcome {
     Reached,
     /// A resource that failed to stop or to start keeps the command from taking effect.
     Prevented,
-    NotMigrated(Failure),
+    Failed(Failure),
     TimedOut,
 }
 
@@ -256,15 +256,23 @@ async fn reach(
     let Ok(client) = timeout(limit, ask(path, &Request::Watch)).await else { return Ok(Outcome::TimedOut) };
     let mut client = client?;
     let mut is_noted = false;
+    let mut revision = None;
     loop {
         let Ok(answer) = timeout(migrations.time_left(), client.answer()).await else {
-            return Ok(Outcome::TimedOut);
+            return Ok(migrations.failure().map_or(Outcome::TimedOut, Outcome::Failed));
         };
         let Some(status) = answer? else { return Err(silent(path)) };
-        if let Err(failure) = migrations.follow(&status) {
-            return Ok(Outcome::NotMigrated(failure));
+        migrations.follow(&status);
+        if migrations.failure().is_some() {
+            continue;
         }
         let Some(open) = open(order, &status) else { return Ok(Outcome::Reached) };
+        if let AdminCommand::Move { group, .. } = order
+            && let Some(current) = status.group(group).and_then(|group| group.revision)
+            && *revision.get_or_insert(current) != current
+        {
+            return Ok(Outcome::Failed(Failure::local(format!("another command has placed {group} since"))));
+        }
         *last = open;
         if let AdminCommand::Move { group, node, .. } | AdminCommand::Try { group, node, .. } = order
             && let Some(group) = status.group(group)
@@ -354,7 +362,19 @@ fn describe(group: &GroupStatus) -> String {
         let trouble = share.trouble.as_ref().map(|trouble| format!(" ({trouble})")).unwrap_or_default();
         format!("; {}: {}{trouble}", share.name, share.fitness)
     });
-    format!("{} is {}{node}{}", group.name, group.state, troubles.collect::<String>())
+    let stopping = group.resources.iter().find(|resource| resource.state == "stopping").map(|resource| {
+        format!(
+            "; {} may take until its `stop_timeout`, so watch `cluster status`, or give a longer --wait",
+            resource.name
+        )
+    });
+    format!(
+        "{} is {}{node}{}{}",
+        group.name,
+        group.state,
+        troubles.collect::<String>(),
+        stopping.unwrap_or_default()
+    )
 }
 
 async fn status(path: &Path, json: bool, watch: bool) -> Result<(), Failure> {
@@ -407,7 +427,7 @@ fn show(status: &Status) {
         if let Some(migration) = &group.migration {
             last += &format!("; {migration}");
         } else if let Some(failure) = &group.migration_failure {
-            last += &format!("; its migration has failed ({failure})");
+            last += &format!("; its last migration has failed ({failure})");
         }
         rows.push([group.name.clone(), group.state.clone(), node, last]);
     }

@@ -67,7 +67,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         show(arguments, &cluster, node);
         return Ok(Exit::Success.into());
     }
-    let mut signals = Signals::listen()?;
+    let mut signals = Signals::listen_as_daemon()?;
     let (end, ends) = mpsc::channel(2);
     tasks::spawn(async move {
         loop {

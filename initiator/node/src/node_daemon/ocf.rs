@@ -1,4 +1,4 @@
-//! Runs the `meta-data` and `validate-all` actions of OCF agents directly, without a group's guard process.
+//! Runs the `meta-data` and `validate-all` actions of OCF agents, and the check of a guest, directly, without a group's guard process.
 //! All functions block.
 
 use std::collections::HashMap;
@@ -58,6 +58,15 @@ pub(super) fn validate(resource: &ResourceSettings) -> io::Result<Output> {
     run(&launch(resource, "validate-all"), resource.timeout(Operation::Check))
 }
 
+/// Runs `qemu check` on a guest's command line.
+pub(super) fn check_guest(resource: &ResourceSettings) -> io::Result<Output> {
+    let launch = resource.launch(Operation::Check, &resource.guest_command("check"), &[]);
+    run(
+        &Launch { directory: launch.directory.clone().filter(|path| path.is_dir()), ..launch },
+        resource.timeout(Operation::Check),
+    )
+}
+
 pub(super) fn parse(metadata: &str) -> Result<Document<'_>, MetadataError> {
     let options = ParsingOptions { allow_dtd: true, ..ParsingOptions::default() };
     Ok(Document::parse_with_options(metadata.trim_start(), options)?)
@@ -109,6 +118,10 @@ pub(super) struct Output {
 }
 
 impl Output {
+    pub(super) fn last_error_line(&self) -> &str {
+        self.stderr.lines().last().unwrap_or_default().trim_start_matches("error: ")
+    }
+
     pub(super) fn failure(&self) -> String {
         let stated = self.stderr.lines().rev().find_map(|line| line.strip_prefix("ocf-exit-reason:"));
         let reason = stated.or(self.stderr.lines().last()).map(|reason| format!(": {reason}"));

@@ -11,6 +11,7 @@ use std::path::Path;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
+pub(super) use self::resources::guest_problem;
 pub use self::resources::{Findings, check_resources};
 use super::checks::missing_addresses;
 use super::daemon::{control_socket, initiator_folder, membership_memory};

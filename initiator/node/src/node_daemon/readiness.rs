@@ -50,7 +50,7 @@ impl fmt::Display for Failover {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.state {
             Readiness::Ready => write!(f, "ready to fail over to {}", self.successors.join(" or ")),
-            Readiness::Stopped => f.write_str("stopped by an operator"),
+            Readiness::Stopped => f.write_str("stopped until `cluster start`"),
             Readiness::NotReady => f.write_str("NOT ready to fail over"),
             Readiness::Unknown => f.write_str("not known to be ready to fail over"),
         }

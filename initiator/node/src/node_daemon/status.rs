@@ -232,14 +232,15 @@ impl GroupStatus {
         // If several nodes report the group, show the node with the newest claim.
         let shares = group.nodes.iter().filter_map(|node| Some((*node, share(node)?)));
         let shares = shares.filter(|(node, _)| !is_blocked(*node) && !is_stale(*node));
-        let there = shares.filter(|(_, share)| share.phase != Phase::Away).max_by_key(|(node, share)| {
-            let rank = [Phase::Claiming, Phase::Stopping, Phase::Starting, Phase::Online];
-            // Compare claim epochs only for an exclusive group. In a shared group, a higher epoch does not
-            // mean a newer claim.
-            let epoch = share.epoch.filter(|_| !group.is_shared());
-            (epoch, rank.iter().position(|phase| *phase == share.phase), std::cmp::Reverse(*node))
-        });
-        let state_on = |node: NodeId| match share(&node).map_or(Phase::Away, |share| share.phase) {
+        let there =
+            shares.filter(|(_, share)| shown_phase(share) != Phase::Away).max_by_key(|(node, share)| {
+                let rank = [Phase::Claiming, Phase::Stopping, Phase::Starting, Phase::Online];
+                // Compare claim epochs only for an exclusive group. In a shared group, a higher epoch does not
+                // mean a newer claim.
+                let epoch = share.epoch.filter(|_| !group.is_shared());
+                (epoch, rank.iter().position(|phase| *phase == share.phase), std::cmp::Reverse(*node))
+            });
+        let state_on = |node: NodeId| match share(&node).map_or(Phase::Away, shown_phase) {
             _ if is_blocked(node) => BLOCKED,
             _ if is_stale(node) => UNKNOWN,
             Phase::Away if absent.may_run(&group.name, node, situation) => UNKNOWN,
@@ -315,4 +316,9 @@ impl GroupStatus {
                 .collect(),
         }
     }
+}
+
+/// A node that only removes what a failed migration has left does not hold the group.
+fn shown_phase(share: &Share) -> Phase {
+    if share.migration.is_some() && share.epoch.is_none() { Phase::Away } else { share.phase }
 }

@@ -12,6 +12,11 @@ use crate::node_daemon::status::{GroupStatus, MigrationStatus, Status};
 
 /// How long the daemon may report no change during a migration. The migration has a time limit of its own.
 const SILENCE_MAX: Duration = Duration::from_hours(24);
+/// How long a failure must last before it is reported. Both nodes give their reasons meanwhile, and a drain may go on
+/// to another node.
+const FAILURE_WAIT: Duration = Duration::from_secs(1);
+/// The same for a group that is not online, so that the report can say where it has ended up.
+const RECOVERY_WAIT: Duration = Duration::from_secs(15);
 
 pub(super) struct Migrations<'a> {
     order: &'a AdminCommand,
@@ -22,19 +27,39 @@ pub(super) struct Migrations<'a> {
     running: BTreeMap<String, MigrationStatus>,
     /// The groups that the command has been seen to affect.
     affected: Vec<String>,
+    /// The group whose migration has failed, as last seen, and when it was first seen so.
+    failed: Option<(GroupStatus, Instant)>,
 }
 
 impl<'a> Migrations<'a> {
     pub(super) fn new(order: &'a AdminCommand, limit: Duration) -> Self {
-        Self { order, limit, since: Instant::now(), running: BTreeMap::new(), affected: Vec::new() }
+        Self {
+            order,
+            limit,
+            since: Instant::now(),
+            running: BTreeMap::new(),
+            affected: Vec::new(),
+            failed: None,
+        }
     }
 
+    /// How long to wait for the next status.
     pub(super) fn time_left(&self) -> Duration {
-        if self.running.is_empty() { self.limit.saturating_sub(self.since.elapsed()) } else { SILENCE_MAX }
+        match &self.failed {
+            Some((group, since)) => {
+                let has_settled =
+                    ["online", "down"].contains(&group.state.as_str()) && group.migration.is_none();
+                let wait = if has_settled { FAILURE_WAIT } else { RECOVERY_WAIT };
+                wait.saturating_sub(since.elapsed())
+            }
+            None if self.running.is_empty() => self.limit.saturating_sub(self.since.elapsed()),
+            None => SILENCE_MAX,
+        }
     }
 
-    /// Prints what is new in `status`. Fails once a migration has.
-    pub(super) fn follow(&mut self, status: &Status) -> Result<(), Failure> {
+    /// Prints what is new in `status`.
+    pub(super) fn follow(&mut self, status: &Status) {
+        let failed_since = self.failed.take().map_or_else(Instant::now, |(_, since)| since);
         for group in &status.groups {
             if self.affects(group) && !self.affected.contains(&group.name) {
                 self.affected.push(group.name.clone());
@@ -42,22 +67,23 @@ impl<'a> Migrations<'a> {
             if !self.affected.contains(&group.name) {
                 continue;
             }
-            match (&group.migration, &group.migration_failure) {
-                (Some(migration), _) => {
+            if group.migration_failure.is_some() {
+                self.failed = Some((group.clone(), failed_since));
+            }
+            match group.migration.as_ref().filter(|migration| self.has_caused(migration)) {
+                Some(migration) => {
                     if self.running.insert(group.name.clone(), migration.clone()).as_ref() != Some(migration)
                     {
                         output::note(format_args!("{}: {migration}", group.name));
                     }
                 }
-                (None, Some(reason)) => return Err(self.failure(group, reason)),
-                (None, None) => {
+                None => {
                     if self.running.remove(&group.name).is_some() {
                         self.since = Instant::now();
                     }
                 }
             }
         }
-        Ok(())
     }
 
     fn affects(&self, group: &GroupStatus) -> bool {
@@ -70,18 +96,32 @@ impl<'a> Migrations<'a> {
         }
     }
 
-    fn failure(&self, group: &GroupStatus, reason: &str) -> Failure {
+    /// The end of an earlier migration may still show.
+    fn has_caused(&self, migration: &MigrationStatus) -> bool {
+        match self.order {
+            AdminCommand::Move { node, .. } | AdminCommand::Try { node, .. } => *node == migration.to,
+            AdminCommand::Drain { node, .. } => *node == migration.from,
+            _ => false,
+        }
+    }
+
+    /// The error to exit with, if a migration has failed.
+    pub(super) fn failure(&self) -> Option<Failure> {
+        let (group, _) = self.failed.as_ref()?;
+        let reason = group.migration_failure.as_ref()?;
         let place = match &group.node {
             Some(node) => format!("It is {} on {node}", group.state),
             None => format!("It is {}", group.state),
         };
-        let retry = match self.order {
-            AdminCommand::Drain { .. } => "The cluster tries again later",
-            _ => "Remove the cause and try again",
+        let advice = match self.order {
+            AdminCommand::Drain { node, .. } if group.node.as_ref() == Some(node) => {
+                ". The cluster tries again later; `--cold` stops and starts it instead"
+            }
+            AdminCommand::Move { node, .. } if group.node.as_ref().is_some_and(|holder| holder != node) => {
+                ". Remove the cause and try again; `--cold` stops and starts it instead"
+            }
+            _ => "",
         };
-        Failure::local(format!(
-            "{} has not migrated ({reason}). {place}. {retry}; `--cold` stops and starts it instead",
-            group.name
-        ))
+        Some(Failure::local(format!("{} has not migrated: {reason}. {place}{advice}", group.name)))
     }
 }

@@ -4,6 +4,7 @@
 //! user's words and the names of the LUNs. QEMU itself checks the user's words; this only looks for a few options.
 
 use std::path::Path;
+use std::process::Command;
 
 use super::error::Error;
 use super::guest::{Channel, Guest, Lun};
@@ -55,6 +56,19 @@ pub(super) fn complete(words: &[String], guest: &Guest) -> Result<Vec<String>, E
     }
     line.push("-S".to_owned());
     Ok(line)
+}
+
+/// Checks the user's `words` without starting a guest. QEMU rejects unknown options before it prints its version.
+pub(super) fn try_out(words: &[String]) -> Result<(), Error> {
+    UserLine::new(words).check()?;
+    let Some((program, arguments)) = words.split_first() else { return Ok(()) };
+    let output = Command::new(program).args(arguments).arg("-version").output();
+    let output = output.map_err(|error| Error::Spawn { program: program.clone(), error })?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let message = String::from_utf8_lossy(&output.stderr);
+    Err(Error::Line(message.lines().next().unwrap_or_default().to_owned()))
 }
 
 fn add(line: &mut Vec<String>, option: &str, value: &str) {

@@ -12,6 +12,8 @@ pub(super) enum Error {
     Variable(String),
     #[error("the QEMU command line has {option}, but {reason}. Remove that option")]
     Option { option: &'static str, reason: &'static str },
+    #[error("the QEMU command line fails: {0}. Install QEMU on this node, or correct the `qemu` setting")]
+    Line(String),
     #[error("the LUN name {name} is too long for QEMU. Give the LUN a name of at most {limit} characters")]
     LongName { name: String, limit: usize },
     #[error("another QEMU already uses this group's LUNs. Give each guest a group of its own")]

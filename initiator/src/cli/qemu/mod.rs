@@ -5,7 +5,7 @@
 //! growth        tells the guest that a LUN has grown
 //! migration     `migrate-to`, `migrate-cancel` and `migrate-from`
 //! control       `monitor` and `stop`
-//! command_line  the arguments that Lunkeep adds to the user's (no I/O)
+//! command_line  the arguments that Lunkeep adds to the user's, and the action `check`
 //! guest         the LUNs, and the files through which the actions find QEMU
 //! qmp           a client of the QEMU Machine Protocol
 //! ```
@@ -46,6 +46,8 @@ enum Action {
     Run(Program),
     /// Like `run`, but receive the guest on LUNKEEP_MIGRATION_SOCKET, and keep it paused.
     Incoming(Program),
+    /// Exit with 0 if PROGRAM exists, and has only options that QEMU knows and Lunkeep allows.
+    Check(Program),
     /// Exit with 0 if QEMU is ready.
     Monitor,
     /// Shut the guest down.
@@ -86,6 +88,9 @@ pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
 }
 
 async fn perform(action: &Action) -> Result<(), Error> {
+    if let Action::Check(program) = action {
+        return command_line::try_out(&program.words);
+    }
     let guest = match Guest::from_environment() {
         Ok(guest) => guest,
         // The daemon also stops leftover resources while it exports no LUNs, and no QEMU runs without them.
@@ -98,6 +103,7 @@ async fn perform(action: &Action) -> Result<(), Error> {
             let start = Start::Incoming { uri: migration::uri()? };
             supervise::run(&guest, &program.words, &start).await
         }
+        Action::Check(_) => Ok(()),
         Action::Monitor => control::monitor(&guest).await,
         Action::Stop { timeout } => control::stop(&guest, *timeout).await,
         Action::MigrateTo => migration::send(&guest).await,

@@ -74,6 +74,11 @@ impl Signals {
         Self::listen_also_for(passed_on(), Terminal::watch())
     }
 
+    /// Also ignores SIGUSR1 and SIGUSR2, which tools such as logrotate send to services.
+    pub(super) fn listen_as_daemon() -> Result<Self, Failure> {
+        Self::listen_also_for(vec![Signal::USR1, Signal::USR2], None)
+    }
+
     fn listen_also_for(mut signals: Vec<Signal>, terminal: Option<Terminal>) -> Result<Self, Failure> {
         signals.extend([Signal::INT, Signal::TERM]);
         let delivery =

@@ -11,17 +11,21 @@ use zeroize::Zeroizing;
 use super::Daemon;
 use crate::cluster::keys::NodeId;
 use crate::limits::SLOTS_MAX;
+use crate::node_daemon::agent::Agent;
 use crate::node_daemon::control::{Reloaded, Reply};
 use crate::node_daemon::error::ListenError;
 use crate::node_daemon::journal::LOG_TARGET;
 use crate::node_daemon::ocf;
 use crate::node_daemon::policy::{Block, EventKind, Standing};
+use crate::node_daemon::preflight;
 use crate::node_daemon::settings::secrets::{self, ClusterSecretError};
 use crate::node_daemon::settings::{self, ClusterSettings, GroupSettings, LoadError};
 
 /// Why a reload is refused.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReloadError {
+    #[error("the guest of {group}: {problem}")]
+    Guest { group: String, problem: String },
     #[error(transparent)]
     Load(#[from] LoadError),
     #[error(transparent)]
@@ -73,6 +77,14 @@ fn read(cluster: &ClusterSettings, me: NodeId, known_secret: &[u8]) -> Result<Cl
         return Err(ReloadError::NewSecret);
     }
     ocf::load_timeouts(&mut next, node);
+    // A guest would be shut down for a command line that cannot start.
+    for group in next.groups_of(node) {
+        for guest in group.resources.iter().filter(|resource| resource.agent == Agent::Qemu) {
+            if let Some(problem) = preflight::guest_problem(guest) {
+                return Err(ReloadError::Guest { group: group.name.clone(), problem });
+            }
+        }
+    }
     Ok(next)
 }
 

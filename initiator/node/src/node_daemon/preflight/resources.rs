@@ -37,9 +37,17 @@ pub fn check_resources(cluster: &ClusterSettings, node: NodeId) -> Findings {
     {
         all.errors.push(format!("cannot use the watchdog device {}: {error}", device.display()));
     }
+    let mut cluster = cluster.clone();
+    ocf::load_timeouts(&mut cluster, node);
     for group in cluster.groups_of(node) {
+        all.notes.extend(
+            group.migration_obstacle().map(|why| format!("group {} cannot be moved: {why}", group.name)),
+        );
         for spec in &group.resources {
             let found = match spec.launch(Operation::Check, &[], &[]).account() {
+                Ok(_) if spec.agent == Agent::Qemu => {
+                    guest_problem(spec).map(Findings::error).unwrap_or_default()
+                }
                 Ok(_) if spec.agent != Agent::Ocf => continue,
                 Ok(_) => check_agent(spec).unwrap_or_else(Findings::error),
                 Err(error) => Findings::error(error),
@@ -50,6 +58,15 @@ pub fn check_resources(cluster: &ClusterSettings, node: NodeId) -> Findings {
         }
     }
     all
+}
+
+/// Why the command line of the guest `spec` cannot run on this node.
+pub(in crate::node_daemon) fn guest_problem(spec: &ResourceSettings) -> Option<String> {
+    match ocf::check_guest(spec) {
+        Ok(Output { code: 0, .. }) => None,
+        Ok(output) => Some(output.last_error_line().to_owned()),
+        Err(error) => Some(format!("cannot check its command line: {error}")),
+    }
 }
 
 fn check_agent(spec: &ResourceSettings) -> Result<Findings, MetadataError> {

@@ -63,13 +63,14 @@ pub(super) struct LastLines(Arc<Mutex<VecDeque<(String, String)>>>);
 
 impl LastLines {
     pub(super) fn record(&self, label: &str, line: &str) {
+        if line.trim().is_empty() {
+            return;
+        }
         let mut lines = self.0.lock();
         if lines.len() == LINES_KEPT {
             lines.pop_front();
         }
-        if !line.trim().is_empty() {
-            lines.push_back((label.to_owned(), line.chars().take(LINE_LEN_MAX).collect()));
-        }
+        lines.push_back((label.to_owned(), line.chars().take(LINE_LEN_MAX).collect()));
     }
 
     /// Up to `count` of the latest lines with this label, the oldest first.
@@ -80,7 +81,7 @@ impl LastLines {
         lines[lines.len().saturating_sub(count)..].to_vec()
     }
 
-    fn clear(&self) {
+    pub(super) fn clear(&self) {
         self.0.lock().clear();
     }
 }
@@ -126,14 +127,18 @@ impl ResourceTask {
     /// meanwhile, because it may rightly be gone.
     pub(super) async fn send(&mut self, route: &Route, report: impl Fn(Result<(), ResourceError>)) {
         self.kill_helper();
-        self.last_lines.clear();
+        self.spec = self.latest_spec.borrow().clone();
         self.variables = route.variables(self.spec.agent);
         let limit = self.spec.timeout(Operation::MigrateTo);
         let mut run = self.launch(Operation::MigrateTo, &self.spec.migration(Operation::MigrateTo));
         self.helper = Some(run.clone());
         let result = tokio::select! {
             exit = run.ended() => Some(exit.judge(self.spec.agent, Operation::MigrateTo)),
-            () = sleep(limit) => Some(Err(ResourceError::Timeout(limit))),
+            // Report this before the destination can blame the broken stream.
+            () = sleep(limit) => {
+                report(Err(ResourceError::Timeout(limit)));
+                None
+            }
             _ = self.orders.recv() => None,
         };
         if result == Some(Ok(())) {

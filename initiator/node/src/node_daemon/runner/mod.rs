@@ -29,7 +29,7 @@ use super::cleanup::{self, Cleanup};
 use super::guard::{Farewell, Guard, Guards, Listener, Record, Stops};
 use super::outcome::ResourceError;
 use super::policy::{Attempt, Cleaned, CleanupRequest, Lease, Moment, can_block};
-use super::settings::GroupSettings;
+use super::settings::{GroupSettings, ResourceSettings};
 use crate::cluster::membership::driver::now;
 use crate::limits::{GUARD_PAUSE, GUARD_REST};
 use crate::tasks;
@@ -96,6 +96,8 @@ pub(crate) struct ResourceRunner {
     life: u32,
     /// By resource ID: a token that is cancelled to stop the resource.
     stops: HashMap<usize, CancellationToken>,
+    /// By resource ID: its settings, of which a reload can change some while it runs.
+    settings: HashMap<usize, watch::Sender<ResourceSettings>>,
     /// By resource ID: where the steps of a migration go.
     orders: HashMap<usize, UnboundedSender<Order>>,
     last_lines: LastLines,
@@ -139,6 +141,7 @@ impl ResourceRunner {
             next_idle_guard_at: Moment::ZERO,
             life: 0,
             stops: HashMap::new(),
+            settings: HashMap::new(),
             orders: HashMap::new(),
             last_lines,
             tasks: Vec::new(),
@@ -156,6 +159,11 @@ impl ResourceRunner {
         self.ids = ids.collect();
         self.next_id += spec.resources.len();
         self.spec = Arc::clone(spec);
+        for (id, resource) in self.ids.iter().zip(&spec.resources) {
+            if let Some(settings) = self.settings.get(id) {
+                settings.send_replace(resource.clone());
+            }
+        }
     }
 
     fn id(&self, index: usize) -> usize {
@@ -290,7 +298,10 @@ impl ResourceRunner {
         self.has_records |= record.is_some();
         let (sender, orders) = mpsc::unbounded_channel();
         self.orders.insert(id, sender);
+        let (settings, latest_spec) = watch::channel(spec.clone());
+        self.settings.insert(id, settings);
         let task = ResourceTask {
+            latest_spec,
             orders,
             last_lines: self.last_lines.clone(),
             variables: Vec::new(),
@@ -312,6 +323,9 @@ impl ResourceRunner {
 
     /// Passes a step of a migration to a resource's task, unless that has ended.
     pub(crate) fn order(&self, resource: usize, order: Order) {
+        if let Order::Send(_) = order {
+            self.last_lines.clear();
+        }
         if let Some(orders) = self.orders.get(&self.id(resource)) {
             drop(orders.send(order));
         }
@@ -366,6 +380,7 @@ impl ResourceRunner {
         self.next_idle_guard_at = now() + GUARD_PAUSE;
         self.tasks.drain(..).for_each(|task| task.abort());
         self.stops.clear();
+        self.settings.clear();
         self.orders.clear();
         self.has_records = false;
         self.farewell = None;

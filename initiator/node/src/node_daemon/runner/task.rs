@@ -22,6 +22,8 @@ use crate::node_daemon::settings::{OnExpiry, ResourceSettings, Start};
 /// The task of one resource.
 pub(super) struct ResourceTask {
     pub(super) spec: ResourceSettings,
+    /// What `spec` is after the reloads that have let the resource run on.
+    pub(super) latest_spec: watch::Receiver<ResourceSettings>,
     pub(super) guard: Guard,
     pub(super) environment: Vec<(String, String)>,
     /// Further environment variables, for the commands of a migration.
@@ -75,6 +77,7 @@ impl ResourceTask {
             () = stop.cancelled() => {}
         }
         stop.cancelled().await;
+        self.spec = self.latest_spec.borrow().clone();
         let mut stopped = self.stop().await;
         if stopped.is_ok() || self.is_assumed_never_started() {
             stopped = stopped.and(self.forget().await);

@@ -2,7 +2,7 @@
 
 use super::{ClusterSettings, GroupSettings, ResourceSettings};
 use crate::cluster::keys::NodeId;
-use crate::node_daemon::agent::Timeouts;
+use crate::node_daemon::agent::{Agent, Timeouts};
 
 impl ClusterSettings {
     /// The keys that differ in `next`, and that the daemon of node `me` reads only when it starts.
@@ -85,6 +85,12 @@ impl GroupSettings {
             let after = resource.after.iter().filter_map(|index| group.resources.get(*index));
             let mut after: Vec<_> = after.map(|dependency| dependency.name.clone()).collect();
             after.sort();
+            let mut resource = resource.clone();
+            if resource.agent == Agent::Qemu {
+                // Its `stop` command only repeats the timeout.
+                resource.stop = None;
+                resource.stop_timeout = None;
+            }
             // Neither an upgraded agent's timeouts nor the way to move the resource are a reason for a restart.
             Some((
                 ResourceSettings {
@@ -92,7 +98,7 @@ impl GroupSettings {
                     advertised: Timeouts::NONE,
                     migrate: true,
                     migrate_timeout: None,
-                    ..resource.clone()
+                    ..resource
                 },
                 after,
             ))

@@ -57,14 +57,18 @@ impl ResourceSettings {
 
     /// What the destination starts before the resource is sent.
     pub(crate) fn reception(&self) -> Start {
-        match self.start.clone() {
-            Start::Process(mut words) => {
-                if let Some(action) = words.get_mut(2) {
-                    *action = "incoming".into();
-                }
-                Start::Process(words)
-            }
+        match self.start {
+            Start::Process(_) => Start::Process(self.guest_command("incoming")),
             Start::Command(_) => Start::Command(["/bin/sh", "-c", ":"].map(str::to_owned).to_vec()),
         }
+    }
+
+    /// A guest's start command, with `action` in place of `run`.
+    pub(crate) fn guest_command(&self, action: &str) -> Vec<String> {
+        let (Start::Process(mut words) | Start::Command(mut words)) = self.start.clone();
+        if let Some(word) = words.get_mut(2) {
+            action.clone_into(word);
+        }
+        words
     }
 }

@@ -251,6 +251,7 @@ impl Task {
                     Some(Command::Claim(request)) => self.claim(&request).await,
                     Some(Command::Killing) => {
                         self.dying = true;
+                        self.fail_io_if_dying();
                         self.migrating.stop().await;
                     }
                     Some(Command::Release(when)) => (self.dying, free) = (true, when),

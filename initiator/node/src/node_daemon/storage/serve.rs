@@ -109,10 +109,11 @@ impl Task {
         variables.map(|(name, value)| (name, value.display().to_string())).collect()
     }
 
-    /// Fails all requests if the group's programs are being killed while a LUN is unreachable. A process that
-    /// is blocked on that LUN cannot die until its I/O completes.
+    /// Fails all requests if the group's programs are being killed while a LUN is unreachable, or has yet to be
+    /// handed to this node. A process that is blocked on that LUN cannot die until its I/O completes.
     pub(super) fn fail_io_if_dying(&self) {
-        if self.dying && self.units.iter().any(|unit| unit.suspended && !unit.up) {
+        let is_unreachable = self.units.iter().any(|unit| unit.suspended && !unit.up);
+        if self.dying && (is_unreachable || self.migrating.source.is_some()) {
             self.end.cancel();
         }
     }

@@ -48,7 +48,7 @@ pub enum Event {
 
 /// Describes the LUN's current holder.
 fn held(key: Key) -> String {
-    let left = ClaimKey::of(key).is_some_and(|known| matches!(known.kind, KeyKind::Parked | KeyKind::Handed));
+    let left = ClaimKey::of(key).is_some_and(|known| known.kind == KeyKind::Parked);
     format!("it {} {}", if left { "was" } else { "is used by" }, who(key))
 }
 

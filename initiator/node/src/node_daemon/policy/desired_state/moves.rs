@@ -17,9 +17,9 @@ impl DesiredState {
     }
 
     /// Whether an operator has asked that `group` is stopped on `from` and started on `to`, not migrated.
-    pub(crate) fn is_cold(&self, group: &str, from: NodeId, to: NodeId) -> bool {
+    pub(crate) fn is_cold(&self, group: &str, from: NodeId, to: Option<NodeId>) -> bool {
         let is_moved = self.places.get(group).is_some_and(|entry| {
-            entry.value == Place::On(to.number())
+            to.is_some_and(|to| entry.value == Place::On(to.number()))
                 && entry.by < AMENDED
                 && self.cold_moves.get(group) == Some(&entry.version)
         });

@@ -114,7 +114,8 @@ impl Group {
         if matches!(self.stage, Stage::Away | Stage::Claiming | Stage::Up) {
             self.arrival.take_if(|arrival| !arrival.is_active() && Some(arrival.attempt) != offered);
         }
-        if offered.is_some() && self.arrival.is_none() {
+        // A source still reports its attempt after this node has failed to resume the resource.
+        if offered.is_some_and(|attempt| attempt.to != self.me.number()) && self.arrival.is_none() {
             self.migration_failure = None;
         }
     }

@@ -9,7 +9,7 @@ use crate::node_daemon::outcome::ResourceError;
 use crate::node_daemon::policy::resources::Gate;
 use crate::node_daemon::policy::{
     Attempt, Eligibility, EventKind, Migration, MigrationAction, MigrationFailure, MigrationStep, Moment,
-    Phase, ResourceState, Share, Situation, Standing,
+    Phase, Place, ResourceState, Share, Situation, Standing,
 };
 
 /// How long the destination may take to react to an offer.
@@ -17,6 +17,9 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 /// The pause before a failed migration is tried again. It doubles with each failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const RETRY_PAUSE_MAX: Duration = Duration::from_mins(10);
+
+/// How long a node that is shutting down waits for another to become able to take a running guest.
+const DESTINATION_WAIT: Duration = Duration::from_mins(2);
 
 /// The planned moves of a group away from this node.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +29,10 @@ pub(super) struct Departures {
     /// The failures since the last command of an operator.
     failures: u32,
     retry_at: Moment,
+    /// The nodes that have failed to take the group since the last pause.
+    tried: Vec<NodeId>,
+    /// Since when no node has been able to take the group.
+    stranded_since: Option<Moment>,
     /// A migration is under way or about to begin.
     pub(super) is_pending: bool,
 }
@@ -103,7 +110,8 @@ impl Departures {
     }
 
     /// Lets the next migration begin at once.
-    pub(super) const fn forgive(&mut self) {
+    pub(super) fn forgive(&mut self) {
+        self.tried.clear();
         self.failures = 0;
         self.retry_at = Moment::ZERO;
     }
@@ -120,18 +128,22 @@ impl Departures {
 }
 
 impl Group {
-    /// Moves the running group to the node `to`. `why` is for the log.
-    pub(super) fn move_to(&mut self, now: Moment, to: NodeId, why: String, situation: &Situation) {
-        let is_live = |resource: &usize| {
-            matches!(self.resources.state(*resource), ResourceState::Starting | ResourceState::Running)
-        };
-        let resource = self.spec.migrating().find(is_live);
-        let is_cold = situation.wishes.is_cold(&self.spec.name, self.me, to);
-        let Some(resource) = resource.filter(|_| !is_cold) else { return self.leave(why) };
+    /// Moves the running group to the node `owner`, or to another if that has failed to take it.
+    pub(super) fn move_to(&mut self, now: Moment, owner: NodeId, why: String, situation: &Situation) {
+        self.departures.stranded_since = None;
+        let Some(resource) = self.resource_to_migrate(Some(owner), situation) else { return self.leave(why) };
+        let is_chosen = situation.wishes.place(&self.spec.name) == Place::On(owner.number());
+        let untried = self.untried_destination(situation).filter(|_| !is_chosen && !self.may_stay(situation));
+        let to = untried.unwrap_or(owner);
+        let why = if to == owner { why } else { format!("{} has failed to take it", self.names.node(owner)) };
         if self.departures.destination().is_some_and(|current| current != to) {
             self.call_off("its destination has changed");
         }
-        self.departures.is_pending = now >= self.departures.retry_at;
+        let is_due = now >= self.departures.retry_at;
+        if is_due && untried.is_none() {
+            self.departures.tried.clear();
+        }
+        self.departures.is_pending = is_due || (untried.is_some() && !self.departures.tried.is_empty());
         if self.departures.is_active() {
             self.continue_departure(now, situation);
         } else if self.departures.is_pending {
@@ -139,11 +151,64 @@ impl Group {
         }
     }
 
+    /// Stops a group that is assigned to no node. A guest outlasts a brief outage of the target or of the other nodes
+    /// while this one shuts down, because it can still migrate afterwards.
+    pub(super) fn stop_or_wait(&mut self, now: Moment, situation: &Situation) {
+        let since = *self.departures.stranded_since.get_or_insert(now);
+        let is_recent = |since: Moment| now.saturating_sub(since) < DESTINATION_WAIT;
+        let may_become_able = |node: &NodeId| {
+            let report = situation.members.get(node).or_else(|| situation.departed.get(node));
+            *node != self.me
+                && report.is_some_and(|report| report.standing == Standing::Ready)
+                && !situation.wishes.drained(*node)
+                && self.absent.get(node).copied().is_none_or(is_recent)
+        };
+        let waits = situation.wishes.place(&self.spec.name) != Place::Nowhere
+            && self.resource_to_migrate(None, situation).is_some()
+            && self.spec.nodes.iter().any(may_become_able)
+            && is_recent(since);
+        if waits {
+            self.check_destination(now, situation);
+            self.call_off("no other node can take it now");
+        } else {
+            self.leave("it is not assigned to any node".into());
+        }
+    }
+
+    /// The resource that a move to `to` must keep running, if any.
+    fn resource_to_migrate(&self, to: Option<NodeId>, situation: &Situation) -> Option<usize> {
+        let is_live = |resource: &usize| {
+            matches!(self.resources.state(*resource), ResourceState::Starting | ResourceState::Running)
+        };
+        let is_cold = situation.wishes.is_cold(&self.spec.name, self.me, to);
+        self.spec.migrating().find(is_live).filter(|_| !is_cold)
+    }
+
+    /// Whether this node could keep the group, so that only a better node is worth a move.
+    fn may_stay(&self, situation: &Situation) -> bool {
+        self.is_able(self.me, situation)
+    }
+
+    fn untried_destination(&self, situation: &Situation) -> Option<NodeId> {
+        let mut nodes = self.spec.nodes.iter().copied();
+        nodes.find(|&node| {
+            node != self.me && !self.departures.tried.contains(&node) && self.is_able(node, situation)
+        })
+    }
+
+    fn is_able(&self, node: NodeId, situation: &Situation) -> bool {
+        situation.members.get(&node).is_some_and(|report| report.standing == Standing::Ready)
+            && self.share_of(node, situation).is_some_and(|share| share.fitness == Eligibility::Able)
+            && !situation.wishes.drained(node)
+    }
+
     fn offer(&mut self, now: Moment, resource: usize, to: NodeId, why: &str, situation: &Situation) {
         if let Some(obstacle) = self.spec.migration_obstacle() {
+            self.departures.tried.clear();
             return self.fail_departure(now, obstacle);
         }
         if self.detour.through.is_some() {
+            self.departures.tried.clear();
             return self.fail_departure(now, "its I/O is redirected through another node".into());
         }
         let is_idle = |share: &Share| share.phase == Phase::Away && !share.is_receiving();
@@ -244,6 +309,9 @@ impl Group {
                 self.departures.set_step(Step::HandingOver);
                 self.actions.push_back(Action::Migrate(MigrationAction::HandOver { to }));
             }
+            Err(error @ ResourceError::Timeout(_)) => {
+                self.fail_departure(now, format!("{error}; raise `migrate_timeout`"));
+            }
             Err(error) => self.fail_departure(now, format!("`migrate_to`: {error}")),
         }
     }
@@ -297,6 +365,7 @@ impl Group {
 
     /// Calls the migration off, tells the operator why, and delays the next attempt.
     pub(super) fn fail_departure(&mut self, now: Moment, reason: String) {
+        self.departures.tried.extend(self.departures.destination());
         self.cancel_departure();
         let pause = RETRY_PAUSE.saturating_mul(1 << self.departures.failures.min(16));
         self.departures.retry_at = now + pause.min(RETRY_PAUSE_MAX);

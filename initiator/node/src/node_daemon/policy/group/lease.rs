@@ -216,7 +216,10 @@ impl Group {
     /// Renews the lease by quorum, and logs when it expires or returns.
     pub(super) fn observe_lease(&mut self, now: Moment, situation: &Situation) {
         let others = self.others(situation);
-        let is_rival = |share: &Share| share.phase == Phase::Claiming || share.epoch > self.epoch;
+        // The source of a migration is no rival, so that quorum renews the destination's lease from its claim on.
+        let is_receiving = self.stage == Stage::Receiving;
+        let epoch = if is_receiving { self.expected_epoch().checked_sub(1) } else { self.epoch };
+        let is_rival = |share: &Share| share.phase == Phase::Claiming || share.epoch > epoch;
         let is_opposed = others.iter().any(|(_, share)| is_rival(share)) || self.may_share_quorum(situation);
         let lease = &mut self.lease;
         if is_opposed {
@@ -226,7 +229,7 @@ impl Group {
             let recent = lease.unopposed.take().filter(|period| now < *period.end() + lease.keepalive);
             let since = recent.map_or(now, |period| *period.start());
             lease.unopposed = Some(since..=now);
-            if lease.renewed >= since {
+            if lease.renewed >= since && !is_receiving {
                 lease.renew(now);
             }
         }

@@ -232,7 +232,9 @@ impl Group {
             Stage::Away | Stage::Receiving => Phase::Away,
             Stage::Claiming => Phase::Claiming,
             Stage::Up if self.departures.has_handed_over() => Phase::Stopping,
-            Stage::Up if self.resources.all(ResourceState::Running) => Phase::Online,
+            Stage::Up if self.resources.all(ResourceState::Running) || self.departures.is_active() => {
+                Phase::Online
+            }
             Stage::Up | Stage::Killing { again: true } => Phase::Starting,
             Stage::Down | Stage::Killing { again: false } | Stage::Releasing => Phase::Stopping,
         };

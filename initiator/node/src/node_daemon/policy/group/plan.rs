@@ -164,7 +164,7 @@ impl Group {
         if self.is_retiring() {
             return self.leave(RETIRING.to_owned());
         }
-        let Some(owner) = placement.owner else { return self.leave("it is not assigned to any node".into()) };
+        let Some(owner) = placement.owner else { return self.stop_or_wait(now, situation) };
         self.check_destination(now, situation);
         if owner != self.me {
             self.move_to(now, owner, format!("it is assigned to {}", self.names.node(owner)), situation);

@@ -27,6 +27,7 @@ impl Group {
         self.resources.set(resource, ResourceState::Broken);
         if has_powered_off && self.stage == Stage::Up && !self.departures.is_committed() {
             self.is_powered_off = true;
+            self.interrupt_migration("the guest has powered itself off".into());
             self.leave("the guest has powered itself off".into());
             return self.advance(now);
         }
