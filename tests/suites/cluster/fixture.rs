@@ -74,7 +74,13 @@ impl ThreeNodes {
         Self::build(PROGRAMS, "", false, luns, edits)
     }
 
-    fn build(programs: Programs, group: &str, relayed: bool, luns: usize, edits: &[(&str, &str)]) -> Self {
+    pub(crate) fn build(
+        programs: Programs,
+        group: &str,
+        relayed: bool,
+        luns: usize,
+        edits: &[(&str, &str)],
+    ) -> Self {
         let folder = Folder::new();
         let disk =
             |number| ["--disk".into(), format!("{},size=64M", folder.name(&format!("disk{number}.raw")))];

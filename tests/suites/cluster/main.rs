@@ -9,6 +9,7 @@ mod failovers;
 mod fixture;
 mod formatted;
 mod lease;
+mod migration;
 mod networks;
 mod orders;
 mod pair;

@@ -123,7 +123,7 @@ fn failing_resource_restarts_then_moves() {
     assert_eq!(group.nodes[0].fitness, "failed");
     assert!(group.nodes[0].trouble.as_ref().unwrap().contains("signal 9"), "{group:?}");
     let refused = trio.cluster("c", &["move", "data", "a"]).expect_failure();
-    assert!(refused.contains("a cannot run data: failed program:"), "{refused}");
+    assert!(refused.contains("a cannot run data: program:"), "{refused}");
     trio.cluster("c", &["start", "data"]).expect_success();
     trio.wait_for("a is eligible again", |trio| trio.group("c").nodes[0].fitness == "able");
     trio.cluster("c", &["move", "data", "a"]).expect_success();
