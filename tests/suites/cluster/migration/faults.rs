@@ -123,7 +123,11 @@ fn inject(rig: &mut Rig, phase: Phase, victim: Victim, fault: Fault, random: &mu
 }
 
 /// Whether the fault may cost the guest its memory.
-fn may_boot(phase: Phase, victim: Victim) -> bool {
+fn may_boot(phase: Phase, victim: Victim, fault: Fault) -> bool {
+    // A host that wakes up may form a view without the owner, and then takes the group over.
+    if victim != Victim::Target && fault != Fault::Kill {
+        return true;
+    }
     match phase {
         Phase::Offered | Phase::Sending => victim == Victim::Host("a"),
         Phase::Sent | Phase::HandingOver => true,
@@ -147,7 +151,7 @@ fn run(phase: Phase, victim: Victim, fault: Fault, random: &mut Random) -> Strin
     rig.wait_for_writes(|_| true);
     rig.check_disk();
     let boots = rig.boots();
-    let boots_max = if may_boot(phase, victim) { 2 } else { 1 };
+    let boots_max = if may_boot(phase, victim, fault) { 2 } else { 1 };
     assert!(boots.len() <= boots_max, "the guest has booted on {boots:?}\n{}", rig.diagnostics());
     boots.get(1).map_or("continued".to_owned(), |node| format!("booted on {node}"))
 }
