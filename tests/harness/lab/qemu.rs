@@ -15,12 +15,10 @@ const MONITOR: &str = "until { exec 3<>/dev/tcp/127.0.0.1/$0; } 2>/dev/null; do 
     echo \"$1\" >&3
     read -r -d ')' <&3 || [[ $1 == quit ]]";
 
-/// The QEMU command line that `claim` runs. QEMU is killed when the `claim` process dies. The CHS geometry is
-/// explicit because QEMU would otherwise read the disk to guess it, even while waiting for an incoming
-/// migration.
+/// The QEMU command line that `claim` runs. QEMU is killed when the `claim` process dies.
 const CLAIMED: &str = "exec setpriv --pdeathsig KILL \"$0\" rw -m 128M $1 \\
     -drive \"if=none,id=disk,driver=raw,file.driver=nbd,file.server.type=unix,file.server.path=$NBD_SOCKET\" \\
-    -device virtio-blk-pci,drive=disk,cyls=130,heads=16,secs=63";
+    -device virtio-blk-pci,drive=disk";
 
 /// Gives the guest of `lunkeep-lab` the lab's files from its third disk, and the lab's network.
 pub(super) const JOIN: &str = "mkdir /lab

@@ -2,6 +2,7 @@
 //! `migration/hypervisor.py` describes.
 
 mod faults;
+mod mishaps;
 mod rig;
 
 use lunkeep_tests::process::TIMEOUT;
@@ -95,7 +96,7 @@ fn failed_migrate_to_leaves_guest_running() {
 fn timed_out_migrate_to_leaves_guest_running() {
     let rig = Rig::start(Setup { guest: "migrate_timeout = \"2s\"", ..Setup::default() });
     rig.hold("sent");
-    expect_failed_move(&rig, &["`migrate_to`", "2 s"]);
+    expect_failed_move(&rig, &["`migrate_timeout`", "2 s"]);
     rig.expect("a", &["a"]);
 }
 

@@ -254,6 +254,12 @@ fn retry_delay_of_a_repeatedly_failing_group_doubles() {
 fn largest_node_report_fits_the_membership_payload_limit() {
     let held = Some(Held { key: u64::MAX, disk: u32::MAX });
     let share = Share {
+        migration: Some(Migration {
+            attempt: Attempt { from: 4095, to: 4095, epoch: u32::MAX, number: u32::MAX },
+            step: MigrationStep::Failed,
+            progress: None,
+        }),
+        migration_failure: Some(MigrationFailure { stamp: u32::MAX, reason: String::new() }),
         phase: Phase::Starting,
         fitness: Eligibility::Failed,
         epoch: Some(u32::MAX),
@@ -270,10 +276,17 @@ fn largest_node_report_fits_the_membership_payload_limit() {
         let name = format!("{number:064}");
         report.wishes.set_place(&name, Place::On(4095), node(4095));
         report.wishes.pardon(&name);
+        report.wishes.set_cold_move(&name);
+        report.wishes.note_claim(
+            &name,
+            super::desired_state::LastClaim::new(u32::MAX, node(4095), u32::MAX, u32::MAX),
+        );
         report.groups.insert(name, share.clone());
     }
     for number in (1..=4095).rev().take(crate::limits::NODES_MAX) {
         report.wishes.set_drained(node(number), false, node(4095));
+        report.wishes.set_cold_drain(node(number));
+        report.wishes.set_configuration(node(number), u32::MAX, node(4095));
         let isid = Isid([0xff; 6]);
         let name = "iqn.2026-11.org.example:node".parse().unwrap();
         report.wishes.set_origin(node(number), Origin::of(&InitiatorPort { name, isid }));
