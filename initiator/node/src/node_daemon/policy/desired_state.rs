@@ -162,9 +162,11 @@ impl DesiredState {
         nodes.flat_map(|(node, all)| all.iter().map(move |&(_, origin)| (node, origin)))
     }
 
-    /// Drops the nodes' former initiator ports, to shorten a report.
-    pub(super) fn clear_former_origins(&mut self) {
+    /// Shortens a report that would not fit otherwise. Each node still stores the claims that it sees for itself.
+    pub(super) fn shorten(&mut self) {
         self.former_origins.clear();
+        self.claims.clear();
+        self.cold_moves.clear();
     }
 
     /// Records the initiator port from which this node claims LUNs.

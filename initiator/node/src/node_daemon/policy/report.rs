@@ -41,14 +41,14 @@ impl Report {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// The report without error texts.
+    /// The report without error texts, and without what a very large cluster can do without.
     pub(crate) fn in_short(&self) -> Self {
         let mut short = self.clone();
-        short.wishes.clear_former_origins();
+        short.wishes.shorten();
         for share in short.groups.values_mut() {
             share.trouble = None;
             share.migration.iter_mut().for_each(|migration| migration.progress = None);
-            share.migration_failure.iter_mut().for_each(|failure| failure.reason = "see its events".into());
+            share.migration_failure = None;
             share.obstacle.iter_mut().for_each(String::clear);
         }
         short.coordinators.iter_mut().flatten().flatten().for_each(String::clear);

@@ -254,11 +254,7 @@ fn retry_delay_of_a_repeatedly_failing_group_doubles() {
 fn largest_node_report_fits_the_membership_payload_limit() {
     let held = Some(Held { key: u64::MAX, disk: u32::MAX });
     let share = Share {
-        migration: Some(Migration {
-            attempt: Attempt { from: 4095, to: 4095, epoch: u32::MAX, number: u32::MAX },
-            step: MigrationStep::Failed,
-            progress: None,
-        }),
+        migration: None,
         migration_failure: Some(MigrationFailure { stamp: u32::MAX, reason: String::new() }),
         phase: Phase::Starting,
         fitness: Eligibility::Failed,
@@ -271,6 +267,11 @@ fn largest_node_report_fits_the_membership_payload_limit() {
         luns: vec![u32::MAX; usize::from(crate::limits::SLOTS_MAX) / crate::limits::GROUPS_MAX],
         obstacle: Some(String::new()),
     };
+    // A node that takes part in a migration neither wants a claim nor disowns one.
+    let attempt = Attempt { from: 4095, to: 4095, epoch: u32::MAX, number: u32::MAX };
+    let migration = Some(Migration { attempt, step: MigrationStep::Failed, progress: None });
+    let migrating = Share { migration, wants: None, disowns: None, ..share.clone() };
+    assert!(serde_json::to_vec(&migrating).unwrap().len() <= serde_json::to_vec(&share).unwrap().len());
     let mut report = Report { cgroups: true, config: u32::MAX, ..Report::default() };
     for number in 0..crate::limits::GROUPS_MAX {
         let name = format!("{number:064}");
