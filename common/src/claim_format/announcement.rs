@@ -1,11 +1,11 @@
-//! The key with which a node tells a LUN's owner that it wants to succeed it.
+//! The reservation key that a node registers to ask a LUN's owner for a handover.
 //!
 //! It is a [`KeyKind::Probe`] key, which every release ignores when it claims a LUN. In place of the epoch, it has:
 //!
 //! | Bits | Field |
 //! |---|---|
-//! | 31 | zero, which tells it from the keys that test a target |
-//! | 30 to 9 | a random number, which tells two runs of one node apart |
+//! | 31 | zero, which distinguishes it from the keys that test a target |
+//! | 30 to 9 | a random number, which distinguishes two runs of one node |
 //! | 8 to 1 | a counter, which shows that the successor is alive |
 //! | 0 | the successor has a write waiting |
 

@@ -182,7 +182,7 @@ pub const NBD_EXTENTS_MAX: usize = 4096;
 /// How long a client may take to read its remaining replies when its connection closes.
 pub const NBD_REPLY_LIMIT: Duration = Duration::from_secs(5);
 
-/// The lease timeout on which nodes agree without being told. A claim that cannot state its own timeout in the
+/// The lease timeout that every node assumes by default. A claim that cannot state its own timeout in the
 /// claim record uses at most this one, and a node that fences such a claim waits at least this long. It is part of
 /// the protocol between releases.
 pub const STANDARD_LEASE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -75,7 +75,10 @@ impl Remote {
 }
 
 /// Selects the default export, with simple replies.
-pub(super) async fn negotiate(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<Export> {
+///
+/// # Errors
+/// Fails if the connection does, or if the server refuses the export.
+pub async fn negotiate(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<Export> {
     let mut handshake = Handshake::new("", false);
     loop {
         let mut input = vec![0; handshake.wanted()];

@@ -57,6 +57,8 @@ mod zeroing;
 use lunkeep_common::nbd_wire as wire;
 
 pub use client::Remote;
+#[doc(hidden)]
+pub use client::negotiate;
 pub use connection::serve_connection;
 pub use export::{Export, ExportError};
 pub use failed_writes::FailedWrite;

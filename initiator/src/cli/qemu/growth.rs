@@ -7,10 +7,9 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use lunkeep_common::nbd_wire::client::{Handshake, Step};
 use lunkeep_common::nbd_wire::{Command, Request};
 use serde_json::json;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -20,6 +19,7 @@ use super::guest::{Channel, Guest, Lun};
 use super::migration;
 use super::qmp::{Qmp, RunState};
 use crate::cli::output;
+use crate::nbd::negotiate;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -117,18 +117,8 @@ impl Disk<'_> {
 /// The size that a new connection to the LUN's export gets.
 async fn export_size(lun: &Lun) -> io::Result<u64> {
     let mut stream = UnixStream::connect(&lun.socket).await?;
-    let mut handshake = Handshake::new("", false);
-    loop {
-        let mut input = vec![0; handshake.wanted()];
-        stream.read_exact(&mut input).await?;
-        match handshake.receive(&input)? {
-            Step::Send(output) => stream.write_all(&output).await?,
-            Step::Done(export) => {
-                let goodbye =
-                    Request { flags: 0, command: Command::Disconnect, cookie: 0, offset: 0, len: 0 };
-                stream.write_all(&goodbye.encode()).await?;
-                return Ok(export.size);
-            }
-        }
-    }
+    let export = negotiate(&mut stream).await?;
+    let goodbye = Request { flags: 0, command: Command::Disconnect, cookie: 0, offset: 0, len: 0 };
+    stream.write_all(&goodbye.encode()).await?;
+    Ok(export.size)
 }

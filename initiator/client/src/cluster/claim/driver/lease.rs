@@ -209,7 +209,9 @@ impl Leases {
 
     /// How long this node waits after fencing `predecessor`. A node without leases does not wait.
     fn wait_for(&self, predecessor: Predecessor) -> Duration {
-        self.timeout.map_or(Duration::ZERO, |own| own.max(predecessor.timeout().min(TIMEOUT_MAX)))
+        let Some(own) = self.timeout else { return Duration::ZERO };
+        let theirs = predecessor.timeout().min(TIMEOUT_MAX);
+        own.max(theirs)
     }
 }
 

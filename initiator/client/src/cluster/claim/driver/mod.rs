@@ -311,7 +311,8 @@ impl Claimed {
 
     /// Passes a request to the LUN, which executes it only while the claim is valid.
     fn submit_claimed(&self, io: Io) -> Answer {
-        let (space, mut geometry) = (*self.space.borrow(), self.lun.geometry());
+        let space = *self.space.borrow();
+        let mut geometry = self.lun.geometry();
         let last_mib = geometry.size.saturating_sub(Layout::RESERVED_LEN);
         if !space.held && space::reaches(&io, last_mib) {
             // Defer the request until the claim is granted. Only then is it known whether the last MiB holds

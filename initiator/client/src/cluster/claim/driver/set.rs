@@ -27,7 +27,7 @@ pub trait SetDisk: Sync {
         least_epoch: u32,
     ) -> impl Future<Output = Result<u32, ClaimError>> + Send;
 
-    /// The epoch of the disk's latest claim, if the target tells it to a node that has no claim.
+    /// The epoch of the disk's latest claim, or `None` if this node cannot read it without a claim.
     fn last_epoch(&self) -> impl Future<Output = Option<u32>> + Send;
 
     /// Asks the target whether this node still has the disk.

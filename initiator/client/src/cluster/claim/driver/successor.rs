@@ -160,7 +160,10 @@ impl Followed {
         let is_owner = |key: &Key| {
             view.claim(*key).is_some_and(|key| key.cluster == disk.cluster && key.kind == KeyKind::Exclusive)
         };
-        let owner = view.holder_key().filter(is_owner).filter(|_| !disk.shared).ok_or(Failure::NoOwner)?;
+        let owner = match view.holder_key() {
+            Some(key) if is_owner(&key) && !disk.shared => key,
+            _ => return Err(Failure::NoOwner.into()),
+        };
         let metadata = Metadata::new(disk.lun.clone());
         let support = until_processed(|| metadata.support()).await.map_err(ClaimError::Command)?;
         let announcement = Announcement::new(disk.cluster, disk.node, random);

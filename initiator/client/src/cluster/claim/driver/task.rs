@@ -464,7 +464,7 @@ impl Task {
         }
     }
 
-    /// Nothing in this node's own settings tells its user why it waits longer than they say.
+    /// Logs the reason if this node has to wait longer than its own timeout.
     fn explain_long_wait(&self) {
         let Some(own) = self.options.lease_timeout else { return };
         let wait = self.leases.predecessor_end().saturating_duration_since(Instant::now());
