@@ -21,6 +21,7 @@ pub mod compare;
 pub mod config;
 pub mod deviation;
 pub mod disk_format;
+pub mod file_key;
 pub mod limits;
 pub mod login;
 pub mod name;

@@ -13,7 +13,7 @@
 
 pub mod log;
 pub mod metrics;
-pub mod output_file;
+
 mod queue;
 mod repeats;
 

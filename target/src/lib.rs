@@ -62,7 +62,7 @@ pub use embedded::EmbeddedTarget;
 #[doc(inline)]
 pub use lunkeep_target_engine::{backend, server, store};
 #[cfg(feature = "cli")]
-use lunkeep_target_engine::{iscsi, lun, tasks, telemetry, topology};
+use lunkeep_target_engine::{iscsi, lun, refusal, tasks, telemetry, topology};
 #[doc(inline)]
 pub use lunkeep_target_image::image;
 #[doc(hidden)]

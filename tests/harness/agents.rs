@@ -14,7 +14,7 @@ impl Agents {
     pub fn find() -> Option<Self> {
         let agents = Self(foreign::root().join(".build/tools/resource-agents"));
         if !agents.tester().is_file() {
-            report::skip("", "resource-agents not found; tests/run unpacks it");
+            report::skip("", "resource-agents not found; tests/run --system unpacks it");
             return None;
         }
         foreign::available(&["gawk", "fuser", "modprobe", "ip", "xmllint"]).then_some(agents)
@@ -55,7 +55,7 @@ pub fn postgresql_bin() -> Option<PathBuf> {
         .into_iter()
         .find(|folder| folder.join("postgres").is_file());
     if found.is_none() {
-        report::skip("", "PostgreSQL 15 not found; tests/run unpacks it");
+        report::skip("", "PostgreSQL 15 not found; tests/run --system unpacks it");
     }
     found
 }

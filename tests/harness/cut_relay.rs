@@ -2,10 +2,12 @@
 //! notice.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
+
+use crate::listener::Listener;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Network {
@@ -23,12 +25,14 @@ struct Shared {
     /// Both ends of every connection.
     connections: Mutex<Vec<TcpStream>>,
     passed: AtomicU64,
+    /// The value of `passed` at which the relay cuts the network.
+    cut_at: AtomicU64,
 }
 
-/// A running relay. It serves until the process ends.
+/// A running relay. It serves until it is dropped.
 #[derive(Debug)]
 pub struct CutRelay {
-    portal: SocketAddr,
+    listener: Listener,
     shared: Arc<Shared>,
 }
 
@@ -39,37 +43,34 @@ impl CutRelay {
     /// When the loopback interface has no free port.
     #[must_use]
     pub fn to(target: SocketAddr) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let portal = listener.local_addr().expect("no local address");
         let shared = Arc::new(Shared {
             network: Mutex::new(Network::Up),
             changed: Condvar::new(),
             connections: Mutex::default(),
             passed: AtomicU64::new(0),
+            cut_at: AtomicU64::new(u64::MAX),
         });
         let all = shared.clone();
-        thread::spawn(move || {
-            for initiator in listener.incoming().flatten() {
-                let network = all.network.lock().unwrap();
-                if *network == Network::Cut {
-                    continue;
-                }
-                let Ok(target) = TcpStream::connect(target) else { continue };
-                let ends = [&initiator, &target].map(|end| end.try_clone().expect("a descriptor"));
-                all.connections.lock().unwrap().extend(ends);
-                drop(network);
-                let (Ok(from), Ok(to)) = (initiator.try_clone(), target.try_clone()) else { continue };
-                all.clone().pump(from, to);
-                all.clone().pump(target, initiator);
+        let listener = Listener::start(move |initiator| {
+            let network = all.network.lock().unwrap();
+            if *network == Network::Cut {
+                return;
             }
+            let Ok(target) = TcpStream::connect(target) else { return };
+            let ends = [&initiator, &target].map(|end| end.try_clone().expect("a descriptor"));
+            all.connections.lock().unwrap().extend(ends);
+            drop(network);
+            let (Ok(from), Ok(to)) = (initiator.try_clone(), target.try_clone()) else { return };
+            all.clone().pump(from, to);
+            all.clone().pump(target, initiator);
         });
-        Self { portal, shared }
+        Self { listener, shared }
     }
 
     /// The address to connect to.
     #[must_use]
-    pub const fn portal(&self) -> SocketAddr {
-        self.portal
+    pub fn portal(&self) -> SocketAddr {
+        self.listener.address()
     }
 
     /// Bytes relayed so far, in both directions.
@@ -80,29 +81,45 @@ impl CutRelay {
 
     /// Closes all connections, and new ones as they arrive.
     pub fn cut(&self) {
-        self.set(Network::Cut);
-        for connection in self.shared.connections.lock().unwrap().drain(..) {
-            drop(connection.shutdown(Shutdown::Both));
-        }
+        self.shared.cut();
+    }
+
+    /// Cuts the network once `bytes` more have passed. A test that waited for them itself could come too late.
+    pub fn cut_after(&self, bytes: u64) {
+        self.shared.cut_at.store(self.passed() + bytes, Ordering::Relaxed);
     }
 
     /// Stalls all traffic without closing connections.
     pub fn silence(&self) {
-        self.set(Network::Silent);
+        self.shared.set(Network::Silent);
     }
 
     /// Resumes relaying, starting with the data that was held back.
     pub fn heal(&self) {
-        self.set(Network::Up);
+        self.shared.set(Network::Up);
     }
+}
 
-    fn set(&self, network: Network) {
-        *self.shared.network.lock().unwrap() = network;
-        self.shared.changed.notify_all();
+impl Drop for CutRelay {
+    fn drop(&mut self) {
+        self.cut();
     }
 }
 
 impl Shared {
+    fn set(&self, network: Network) {
+        *self.network.lock().unwrap() = network;
+        self.changed.notify_all();
+    }
+
+    fn cut(&self) {
+        self.cut_at.store(u64::MAX, Ordering::Relaxed);
+        self.set(Network::Cut);
+        for connection in self.connections.lock().unwrap().drain(..) {
+            drop(connection.shutdown(Shutdown::Both));
+        }
+    }
+
     /// Relays one direction until it ends.
     fn pump(self: Arc<Self>, mut from: TcpStream, mut to: TcpStream) {
         thread::spawn(move || {
@@ -112,7 +129,11 @@ impl Shared {
             {
                 let network = self.network.lock().unwrap();
                 drop(self.changed.wait_while(network, |network| *network == Network::Silent).unwrap());
-                self.passed.fetch_add(read as u64, Ordering::Relaxed);
+                if self.passed.fetch_add(read as u64, Ordering::Relaxed)
+                    >= self.cut_at.load(Ordering::Relaxed)
+                {
+                    self.cut();
+                }
                 if to.write_all(&buffer[..read]).is_err() {
                     break;
                 }

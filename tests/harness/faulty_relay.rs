@@ -7,12 +7,14 @@
 
 use std::collections::HashSet;
 use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
 use super::random::Random;
+
+use crate::listener::Listener;
 
 /// Fault rates. A value of N affects one PDU in N, and 0 disables the fault.
 #[derive(Clone, Copy, Debug, Default)]
@@ -72,10 +74,10 @@ struct Shared {
     asked: Mutex<std::collections::HashMap<u32, u32>>,
 }
 
-/// A running relay. It serves until the process ends.
+/// A running relay. It serves until it is dropped.
 #[derive(Debug)]
 pub struct FaultyRelay {
-    portal: SocketAddr,
+    listener: Listener,
     shared: Arc<Shared>,
 }
 
@@ -94,8 +96,6 @@ impl FaultyRelay {
     /// When the loopback interface has no free port.
     #[must_use]
     pub fn to(target: SocketAddr, faults: Faults, without: Without, seed: u64) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let portal = listener.local_addr().expect("no local address");
         let shared = Arc::new(Shared {
             faults,
             without,
@@ -106,24 +106,25 @@ impl FaultyRelay {
             asked: Mutex::default(),
         });
         let all = shared.clone();
-        thread::spawn(move || {
-            for (number, initiator) in (0..).zip(listener.incoming().flatten()) {
-                let Ok(target) = TcpStream::connect(target) else { continue };
-                let (Ok(up_from), Ok(up_to)) = (initiator.try_clone(), target.try_clone()) else { continue };
-                let full_feature = Arc::new(AtomicBool::new(false));
-                let up = Pump { shared: all.clone(), full_feature: full_feature.clone(), up: true, number };
-                let down = Pump { shared: all.clone(), full_feature, up: false, number };
-                thread::spawn(move || up.run(up_from, up_to));
-                thread::spawn(move || down.run(target, initiator));
-            }
+        let mut accepted = 0;
+        let listener = Listener::start(move |initiator| {
+            let number = accepted;
+            accepted += 1;
+            let Ok(target) = TcpStream::connect(target) else { return };
+            let (Ok(up_from), Ok(up_to)) = (initiator.try_clone(), target.try_clone()) else { return };
+            let full_feature = Arc::new(AtomicBool::new(false));
+            let up = Pump { shared: all.clone(), full_feature: full_feature.clone(), up: true, number };
+            let down = Pump { shared: all.clone(), full_feature, up: false, number };
+            thread::spawn(move || up.run(up_from, up_to));
+            thread::spawn(move || down.run(target, initiator));
         });
-        Self { portal, shared }
+        Self { listener, shared }
     }
 
     /// The address to connect to.
     #[must_use]
-    pub const fn portal(&self) -> SocketAddr {
-        self.portal
+    pub fn portal(&self) -> SocketAddr {
+        self.listener.address()
     }
 
     /// Stops injecting faults.

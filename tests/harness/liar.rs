@@ -40,6 +40,13 @@ impl Lie {
         self.data.clear();
     }
 
+    /// Makes a SCSI Response a CHECK CONDITION with this sense key and additional sense code.
+    pub fn set_sense(&mut self, key: u8, code: u8) {
+        self.set_status(2);
+        // SenseLength (RFC 7143 §11.4.7), and then sense data in fixed format (SPC-4 §4.5.3).
+        self.data = vec![0, 18, 0x70, 0, key, 0, 0, 0, 0, 10, 0, 0, 0, 0, code, 0, 0, 0, 0, 0];
+    }
+
     /// Additional sense code and qualifier of a CHECK CONDITION in fixed format.
     pub fn code(&self) -> Option<(u8, u8)> {
         let fixed = self.status() == Some(2) && matches!(self.data.get(2), Some(0x70));

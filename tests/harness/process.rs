@@ -3,11 +3,13 @@
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, Once};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::report;
 
 /// Timeout for expected output. It is long, because only a failing test waits for all of it.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -110,12 +112,27 @@ impl std::fmt::Display for Outcome {
 /// Disables the user's runtime directory and index of disks, unless the test has set their variables. Test
 /// servers then leave nothing there, and `ctl` does not find the user's servers.
 fn isolated(command: &mut Command) -> &mut Command {
+    static SIGNALS: Once = Once::new();
+    SIGNALS.call_once(catch_ignored_signals);
     for (variable, value) in [("LUNKEEP_RUNTIME_DIR", ""), ("LUNKEEP_TGTD_STATE", "/dev/null")] {
         if command.get_envs().all(|(name, _)| name != variable) {
             command.env(variable, value);
         }
     }
     command
+}
+
+/// `nohup cargo test`, or `cargo test &` in a script, ignores signals that tests send to their children. A child
+/// inherits an ignored signal, but gets the default action for a caught one (execve(2)).
+fn catch_ignored_signals() {
+    let status = std::fs::read_to_string("/proc/self/status").expect("the status of this process");
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).expect("a line SigIgn");
+    let ignored = u64::from_str_radix(mask.trim(), 16).expect("a hexadecimal mask");
+    for signal in [Signal::HUP, Signal::INT, Signal::QUIT].map(Signal::as_raw) {
+        if ignored & (1 << (signal - 1)) != 0 {
+            signal_hook::flag::register(signal, Arc::default()).expect("a signal that can be caught");
+        }
+    }
 }
 
 /// Runs `command` without input, for at most `limit`; then it is killed.
@@ -138,6 +155,23 @@ pub fn run(command: &mut Command, limit: Duration) -> Outcome {
         String::from_utf8_lossy(&reader.join().expect("reader thread")).into_owned()
     };
     Outcome { command: line, status, stdout: text(stdout), stderr: text(stderr) }
+}
+
+/// Runs `test`, the body of the running test, in a process of its own. `cargo test` runs many tests in one
+/// process, which a test must not measure or restrict as a whole.
+///
+/// # Panics
+/// If `test` does.
+pub fn in_own_process(test: impl FnOnce()) {
+    const IS_ALONE: &str = "LUNKEEP_OWN_PROCESS";
+    if std::env::var_os(IS_ALONE).is_some() {
+        return test();
+    }
+    let mut command = Command::new(std::env::current_exe().expect("the path of this program"));
+    command.args(["--exact", &report::test_name(), "--include-ignored", "--nocapture"]).env(IS_ALONE, "1");
+    let output = run(&mut command, TIMEOUT * 60).expect_success();
+    assert!(output.contains("1 passed"), "the test did not run: {output}");
+    print!("{output}");
 }
 
 /// The exit status, or `None` after `limit`.

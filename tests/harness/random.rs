@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::report::full;
+use crate::report::long_tier;
 
 /// A small generator (`SplitMix64`). Not for secrets.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ impl Random {
     }
 }
 
-/// The seed from `LUNKEEP_SEED`; by default a fixed one derived from `test`, or with `--full` a new one. It
+/// The seed from `LUNKEEP_SEED`; by default a fixed one derived from `test`, or in the long tier a new one. It
 /// is printed so that a failure can be reproduced.
 ///
 /// Fixed seeds make a quick run depend only on the change under test; long runs use new ones to find rare
@@ -56,7 +56,7 @@ impl Random {
 #[allow(clippy::print_stdout, reason = "the test runner shows it when the test fails")]
 pub fn seed(test: &str) -> u64 {
     let given = std::env::var("LUNKEEP_SEED").ok().and_then(|s| s.parse().ok());
-    let seed = given.unwrap_or_else(|| if full() { new_seed() } else { own_seed(test) });
+    let seed = given.unwrap_or_else(|| if long_tier() { new_seed() } else { own_seed(test) });
     println!("{test}: LUNKEEP_SEED={seed}");
     seed
 }

@@ -2,13 +2,15 @@
 //! to it is recorded later.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
 use lunkeep_common::pdu::{
     FrameLimits, Framer, InitiatorHeader, InitiatorPdu, RawPdu, TargetHeader, TargetPdu,
 };
+
+use crate::listener::Listener;
 
 /// A relayed PDU.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,10 +21,10 @@ pub enum Passed {
     Response(TargetHeader),
 }
 
-/// A running relay. It serves connections without digests until the process ends.
+/// A running relay. It serves connections without digests until it is dropped.
 #[derive(Debug)]
 pub struct Relay {
-    portal: SocketAddr,
+    listener: Listener,
     passed: Arc<Mutex<Vec<Passed>>>,
 }
 
@@ -33,29 +35,25 @@ impl Relay {
     /// When the loopback interface has no free port.
     #[must_use]
     pub fn to(target: SocketAddr) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let portal = listener.local_addr().expect("no local address");
         let passed = Arc::new(Mutex::new(Vec::new()));
         let notes = passed.clone();
-        thread::spawn(move || {
-            for initiator in listener.incoming().flatten() {
-                let Ok(target) = TcpStream::connect(target) else { continue };
-                let (Ok(from), Ok(to)) = (initiator.try_clone(), target.try_clone()) else { continue };
-                pump(from, to, notes.clone(), |raw| {
-                    InitiatorPdu::decode(raw).ok().map(|p| Passed::Request(p.header))
-                });
-                pump(target, initiator, notes.clone(), |raw| {
-                    TargetPdu::decode(raw).ok().map(|p| Passed::Response(p.header))
-                });
-            }
+        let listener = Listener::start(move |initiator| {
+            let Ok(target) = TcpStream::connect(target) else { return };
+            let (Ok(from), Ok(to)) = (initiator.try_clone(), target.try_clone()) else { return };
+            pump(from, to, notes.clone(), |raw| {
+                InitiatorPdu::decode(raw).ok().map(|p| Passed::Request(p.header))
+            });
+            pump(target, initiator, notes.clone(), |raw| {
+                TargetPdu::decode(raw).ok().map(|p| Passed::Response(p.header))
+            });
         });
-        Self { portal, passed }
+        Self { listener, passed }
     }
 
     /// The address to connect to.
     #[must_use]
-    pub const fn portal(&self) -> SocketAddr {
-        self.portal
+    pub fn portal(&self) -> SocketAddr {
+        self.listener.address()
     }
 
     /// The PDUs relayed so far.

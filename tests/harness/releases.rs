@@ -6,22 +6,18 @@ use std::time::Duration;
 
 use crate::foreign;
 use crate::process::{TIMEOUT, run};
-use crate::report::{full, skip};
+use crate::report::skip;
 use crate::target::Programs;
 
 const COMMITS: [(&str, &str); 2] = [("0.1.3", "2abb9d31"), ("0.2.0", "97e05f2c")];
 
-/// Finds the programs in `$LUNKEEP_RELEASED/RELEASE`, or with `--full` builds them from git. Returns
-/// `None` if the test must be skipped.
+/// Finds the programs in `$LUNKEEP_RELEASED/RELEASE`, or builds them from git. Returns `None` if the test must
+/// be skipped.
 pub fn programs(release: &str) -> Option<Programs> {
     let given = std::env::var_os("LUNKEEP_RELEASED").map(|directory| PathBuf::from(directory).join(release));
     let directory = match given.filter(|directory| directory.exists()) {
         Some(directory) => directory,
-        None if full() => build(release)?,
-        None => {
-            skip("", &format!("needs --full, or the released programs in $LUNKEEP_RELEASED/{release}"));
-            return None;
-        }
+        None => build(release)?,
     };
     let program = |name| -> &'static str { directory.join(name).to_str().unwrap().to_owned().leak() };
     Some(Programs { target: program("lunkeep-target"), initiator: program("lunkeep-initiator") })

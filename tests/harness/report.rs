@@ -1,4 +1,4 @@
-//! Reports skipped tests and result tables to `tests/run`.
+//! What a test and `tests/run` tell each other: the tier of the run, skipped tests and tables of results.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -9,10 +9,21 @@ pub fn test_name() -> String {
     std::thread::current().name().unwrap_or("main").to_owned()
 }
 
-/// Reports that the running test, or its part `what`, is skipped. `tests/run` lists these; a test that
-/// returned early without this call would count as passed.
+/// Reports that the running test, or its part `what`, cannot run on this machine. `tests/run --system` and
+/// `--long` count it as skipped.
+///
+/// # Panics
+/// In any other run, because Cargo would count a test that returns early as passed.
+#[track_caller]
 pub fn skip(what: &str, reason: &str) {
+    assert!(
+        std::env::var_os("LUNKEEP_SKIPS").is_some(),
+        "this test cannot run here: {reason}. `tests/run --system` installs tools, and skips the tests that still \
+         cannot run. Such a test must be marked `#[ignore = \"system tier\"]`."
+    );
     let name = if what.is_empty() { test_name() } else { format!("{} ({what})", test_name()) };
+    // The list of skipped tests has one line for each.
+    let reason = reason.replace('\n', " ");
     println!("SKIPPED {name}: {reason}");
     append("LUNKEEP_SKIPS", "", &format!("{name}\t{reason}\n"));
 }
@@ -23,24 +34,20 @@ pub fn table(name: &str, text: &str) {
     append("LUNKEEP_REPORTS", name, &format!("{}\n", text.trim_end()));
 }
 
-/// Whether the long variants of the suites are enabled (`tests/run --full`).
-pub fn full() -> bool {
-    std::env::var_os("LUNKEEP_FULL").is_some()
+/// Whether this is a run of the long tier, in which tests take larger samples and new seeds.
+pub fn long_tier() -> bool {
+    is_tier("long")
 }
 
-/// As [`full`], and otherwise reports the running test as skipped.
-#[must_use]
-pub fn full_only() -> bool {
-    if !full() {
-        skip("", "a long test: tests/run --full");
-    }
-    full()
+/// Whether `tests/run` runs the tier `name`. Plain Cargo commands name no tier.
+pub(crate) fn is_tier(name: &str) -> bool {
+    std::env::var_os("LUNKEEP_TIER").is_some_and(|tier| tier == name)
 }
 
-/// Yields all `cases` with `--full`, and otherwise one in `stride`. Consecutive values of `phase` select
+/// Yields all `cases` in the long tier, and otherwise one in `stride`. Consecutive values of `phase` select
 /// different cases, so that an outer loop can cover them all.
 pub fn sample<I: IntoIterator>(cases: I, stride: usize, phase: usize) -> impl Iterator<Item = I::Item> {
-    let stride = if full() { 1 } else { stride };
+    let stride = if long_tier() { 1 } else { stride };
     cases.into_iter().skip(phase % stride).step_by(stride)
 }
 

@@ -1,21 +1,23 @@
 //! A relay with a bandwidth limit in each direction, behind a deep buffer.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::listener::Listener;
+
 const CHUNK_LEN: usize = 16 << 10;
 /// Up to 16 MiB, to simulate bufferbloat.
 const CHUNKS_BUFFERED: usize = 1024;
 
-/// A running relay. It serves until the process ends.
+/// A running relay. It serves until it is dropped.
 #[derive(Debug)]
 pub struct SlowRelay {
-    portal: SocketAddr,
+    listener: Listener,
     connections: Arc<AtomicU64>,
 }
 
@@ -26,26 +28,23 @@ impl SlowRelay {
     /// When the loopback interface has no free port.
     #[must_use]
     pub fn to(target: SocketAddr, megabits: u64) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let relay = Self { portal: listener.local_addr().expect("not bound"), connections: Arc::default() };
-        let connections = relay.connections.clone();
-        thread::spawn(move || {
-            for initiator in listener.incoming().flatten() {
-                let Ok(target) = TcpStream::connect(target) else { continue };
-                drop((initiator.set_nodelay(true), target.set_nodelay(true)));
-                let (Ok(from), Ok(to)) = (initiator.try_clone(), target.try_clone()) else { continue };
-                connections.fetch_add(1, Ordering::Relaxed);
-                pump(from, to, megabits);
-                pump(target, initiator, megabits);
-            }
+        let connections = Arc::new(AtomicU64::new(0));
+        let counter = connections.clone();
+        let listener = Listener::start(move |initiator| {
+            let Ok(target) = TcpStream::connect(target) else { return };
+            drop((initiator.set_nodelay(true), target.set_nodelay(true)));
+            let (Ok(from), Ok(to)) = (initiator.try_clone(), target.try_clone()) else { return };
+            counter.fetch_add(1, Ordering::Relaxed);
+            pump(from, to, megabits);
+            pump(target, initiator, megabits);
         });
-        relay
+        Self { listener, connections }
     }
 
     /// The address to connect to.
     #[must_use]
-    pub const fn portal(&self) -> SocketAddr {
-        self.portal
+    pub fn portal(&self) -> SocketAddr {
+        self.listener.address()
     }
 
     /// The number of connections so far.

@@ -1,7 +1,7 @@
 //! `lunkeep-target` as a process under test.
 
 use std::ffi::OsStr;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -97,8 +97,18 @@ pub struct Target {
 impl Target {
     /// Starts `serve` with these flags on a free loopback port.
     pub fn serve<A: AsRef<OsStr>>(programs: Programs, arguments: impl IntoIterator<Item = A>) -> Self {
+        Self::serve_on(programs, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), arguments)
+    }
+
+    /// Starts `serve` with these flags on `portal`. For a server that restarts, use
+    /// [`own_address`](crate::loopback::own_address).
+    pub fn serve_on<A: AsRef<OsStr>>(
+        programs: Programs,
+        portal: SocketAddr,
+        arguments: impl IntoIterator<Item = A>,
+    ) -> Self {
         let mut command = Command::new(programs.target);
-        command.args(["serve", "--json", "--listen", "127.0.0.1:0"]).args(arguments);
+        command.args(["serve", "--json", "--listen", &portal.to_string()]).args(arguments);
         Self::start(command)
     }
 
@@ -257,6 +267,19 @@ impl Folder {
     pub fn write(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
         let path = self.file(name);
         std::fs::write(&path, content).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        path
+    }
+
+    /// Writes an executable file and returns its path.
+    ///
+    /// `install` creates the file. If this process had it open for writing, a child that another thread starts
+    /// meanwhile would inherit that, and the file could not be run (ETXTBSY in execve(2)).
+    pub fn write_program(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
+        let source = tempfile::NamedTempFile::new().expect("a temporary file");
+        std::fs::write(&source, content).expect("the test's own file");
+        let path = self.file(name);
+        process::run(Command::new("install").arg("-D").arg(source.path()).arg(&path), TIMEOUT)
+            .expect_success();
         path
     }
 

@@ -1,12 +1,12 @@
 //! Runs Debian's tgt as a third-party target, isolated by its own port and control socket, and without root.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use super::foreign;
-use super::process::{Daemon, TIMEOUT, run};
+use super::loopback::own_address;
+use super::process::{Daemon, TIMEOUT, run, wait_until};
 
 /// The name under which [`Tgt`] serves its one target.
 pub const IQN: &str = "iqn.2024-01.invalid.lunkeep:tgt";
@@ -32,43 +32,38 @@ impl Tgt {
     /// # Panics
     /// If tgt is missing (check [`foreign::available`] for `tgtd` and `tgtadm` first) or refuses a command.
     pub fn serve(folder: &Path, disk: &Path) -> Self {
-        // tgtd cannot choose a free port. Another process may take ours before tgtd binds it, so retry with a
-        // new one.
-        for _ in 0..10 {
-            let portal =
-                TcpListener::bind("127.0.0.1:0").and_then(|probe| probe.local_addr()).expect("a free port");
-            let socket = folder.join("tgt");
-            let mut daemon = Daemon::start(
-                foreign::command("tgtd")
-                    .args(["-f", "-C", "1", "--iscsi", &format!("portal={portal}")])
-                    .envs(KEEPS_MEMORY)
-                    .env("TGT_IPC_SOCKET", &socket),
-            );
-            if !wait_until_listening(&mut daemon, portal) {
-                continue;
-            }
-            let tgt = Self { daemon, socket, portal };
-            tgt.admin(&["--lld", "iscsi", "--op", "new", "--mode", "target", "--tid", "1", "-T", IQN]);
-            let disk = disk.to_str().expect("a UTF-8 path");
-            let lun = LUN.to_string();
-            tgt.admin(&[
-                "--lld",
-                "iscsi",
-                "--op",
-                "new",
-                "--mode",
-                "logicalunit",
-                "--tid",
-                "1",
-                "--lun",
-                &lun,
-                "-b",
-                disk,
-            ]);
-            tgt.admin(&["--lld", "iscsi", "--op", "bind", "--mode", "target", "--tid", "1", "-I", "ALL"]);
-            return tgt;
-        }
-        panic!("tgtd found no free port");
+        let portal = own_address();
+        let socket = folder.join("tgt");
+        let mut daemon = Daemon::start(
+            foreign::command("tgtd")
+                .args(["-f", "-C", "1", "--iscsi", &format!("portal={portal}")])
+                .envs(KEEPS_MEMORY)
+                .env("TGT_IPC_SOCKET", &socket),
+        );
+        wait_until("tgtd listens", || {
+            assert!(daemon.is_alive(), "tgtd has ended: {daemon}");
+            TcpStream::connect(portal).is_ok()
+        });
+        let tgt = Self { daemon, socket, portal };
+        tgt.admin(&["--lld", "iscsi", "--op", "new", "--mode", "target", "--tid", "1", "-T", IQN]);
+        let disk = disk.to_str().expect("a UTF-8 path");
+        let lun = LUN.to_string();
+        tgt.admin(&[
+            "--lld",
+            "iscsi",
+            "--op",
+            "new",
+            "--mode",
+            "logicalunit",
+            "--tid",
+            "1",
+            "--lun",
+            &lun,
+            "-b",
+            disk,
+        ]);
+        tgt.admin(&["--lld", "iscsi", "--op", "bind", "--mode", "target", "--tid", "1", "-I", "ALL"]);
+        tgt
     }
 
     /// Allows header and data digests, which tgt refuses by default.
@@ -137,17 +132,4 @@ impl Tgt {
         command.args(["-C", "1"]).args(arguments).env("TGT_IPC_SOCKET", &self.socket);
         run(&mut command, TIMEOUT).expect_success()
     }
-}
-
-/// Waits until `daemon` listens on `portal`. Returns `false` if it exits, as it does when the port is taken.
-fn wait_until_listening(daemon: &mut Daemon, portal: SocketAddr) -> bool {
-    let end = Instant::now() + TIMEOUT;
-    while daemon.is_alive() {
-        if TcpStream::connect(portal).is_ok() {
-            return true;
-        }
-        assert!(Instant::now() < end, "tgtd does not listen on {portal}: {daemon}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    false
 }

@@ -2,9 +2,11 @@
 //! without notice. Stalled data is delivered when the relay is reopened.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
+
+use crate::listener::Listener;
 
 /// The state of the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,11 +27,17 @@ struct State {
     connections: u64,
 }
 
-/// A running relay. It serves until the process ends.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
+struct Shared {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+/// A running relay. It serves until it is dropped.
+#[derive(Debug)]
 pub struct ValveRelay {
-    portal: SocketAddr,
-    shared: Arc<(Mutex<State>, Condvar)>,
+    listener: Listener,
+    shared: Arc<Shared>,
 }
 
 impl ValveRelay {
@@ -39,23 +47,16 @@ impl ValveRelay {
     /// When the loopback interface has no free port.
     #[must_use]
     pub fn to(target: SocketAddr) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let portal = listener.local_addr().expect("no local address");
         let state = State { valve: Valve::Open, target, streams: Vec::new(), connections: 0 };
-        let relay = Self { portal, shared: Arc::new((Mutex::new(state), Condvar::new())) };
-        let accepts = relay.clone();
-        thread::spawn(move || {
-            for initiator in listener.incoming().flatten() {
-                accepts.serve(initiator);
-            }
-        });
-        relay
+        let shared = Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new() });
+        let serving = shared.clone();
+        Self { listener: Listener::start(move |initiator| serving.serve(initiator)), shared }
     }
 
     /// The address to connect to.
     #[must_use]
-    pub const fn portal(&self) -> SocketAddr {
-        self.portal
+    pub fn portal(&self) -> SocketAddr {
+        self.listener.address()
     }
 
     /// Opens or shuts the valve.
@@ -63,14 +64,14 @@ impl ValveRelay {
     /// # Panics
     /// When a relay thread panicked.
     pub fn set(&self, valve: Valve) {
-        let mut state = self.shared.0.lock().unwrap();
+        let mut state = self.shared.state.lock().unwrap();
         state.valve = valve;
         if valve == Valve::Closed {
             for stream in state.streams.drain(..) {
                 drop(stream.shutdown(Shutdown::Both));
             }
         }
-        self.shared.1.notify_all();
+        self.shared.changed.notify_all();
     }
 
     /// Sends new connections to `target`.
@@ -78,7 +79,7 @@ impl ValveRelay {
     /// # Panics
     /// When a relay thread panicked.
     pub fn lead_to(&self, target: SocketAddr) {
-        self.shared.0.lock().unwrap().target = target;
+        self.shared.state.lock().unwrap().target = target;
     }
 
     /// Connections that came through so far.
@@ -87,11 +88,19 @@ impl ValveRelay {
     /// When a relay thread panicked.
     #[must_use]
     pub fn connections(&self) -> u64 {
-        self.shared.0.lock().unwrap().connections
+        self.shared.state.lock().unwrap().connections
     }
+}
 
-    fn serve(&self, initiator: TcpStream) {
-        let mut state = self.shared.0.lock().unwrap();
+impl Drop for ValveRelay {
+    fn drop(&mut self) {
+        self.set(Valve::Closed);
+    }
+}
+
+impl Shared {
+    fn serve(self: &Arc<Self>, initiator: TcpStream) {
+        let mut state = self.state.lock().unwrap();
         if state.valve == Valve::Closed {
             return;
         }
@@ -107,7 +116,7 @@ impl ValveRelay {
         self.pump(target, initiator_end);
     }
 
-    fn pump(&self, mut from: TcpStream, mut to: TcpStream) {
+    fn pump(self: &Arc<Self>, mut from: TcpStream, mut to: TcpStream) {
         let relay = self.clone();
         thread::spawn(move || {
             let mut buffer = vec![0; 1 << 16];
@@ -126,7 +135,7 @@ impl ValveRelay {
     }
 
     fn wait_until_not_silent(&self) {
-        let state = self.shared.0.lock().unwrap();
-        drop(self.shared.1.wait_while(state, |state| state.valve == Valve::Silent).unwrap());
+        let state = self.state.lock().unwrap();
+        drop(self.changed.wait_while(state, |state| state.valve == Valve::Silent).unwrap());
     }
 }

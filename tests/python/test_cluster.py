@@ -1,9 +1,10 @@
 """Tests of claims and cluster nodes in the background, as an author of cluster software would write them."""
 
+import ipaddress
+import itertools
 import json
 import os
 import select
-import socket
 import subprocess
 import sys
 import tempfile
@@ -117,10 +118,12 @@ def test_nodes_have_distinct_valid_names(lunkeep_target, lunkeep_disk):
     assert len(set(names.values())) == 4 and names[4] == nodes[3]
 
 
-def free_address():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+PORTS = itertools.count(12000)
+
+
+def own_address() -> str:
+    """Returns an address that no other test uses, as tests/harness/loopback.rs does."""
+    return f"{ipaddress.IPv4Address('127.128.0.0') + os.getpid()}:{next(PORTS)}"
 
 
 @pytest.mark.parametrize("subdirectory", ["", "x" * 120])
@@ -138,7 +141,7 @@ def test_group_fails_over(lunkeep_target_factory, tmp_path, monkeypatch, subdire
 cluster = "lab"
 secret_file = "cluster.secret"
 join_wait = "60s"
-node = [{{ name = "a", addresses = ["{free_address()}"] }}, {{ name = "b", addresses = ["{free_address()}"] }}]
+node = [{{ name = "a", addresses = ["{own_address()}"] }}, {{ name = "b", addresses = ["{own_address()}"] }}]
 coordinator = [{{ url = "{target.add_disk(4 << 20).url}" }}]
 
 [[group]]

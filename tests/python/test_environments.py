@@ -48,7 +48,7 @@ def test_negative_control_unportable_names_are_found():
     assert unportable_names(source) == {"os.pidfd_open", "pytest.Config", "os.memfd_create", "request.path"}
 
 
-@pytest.mark.skipif(not os.environ.get("LUNKEEP_FULL"), reason="tests/run --full")
+@pytest.mark.skipif(os.environ.get("LUNKEEP_TIER") != "long", reason="tests/run --long")
 @pytest.mark.skipif(not shutil.which("micromamba"), reason="needs micromamba")
 @pytest.mark.parametrize(
     ("python", "packages"),

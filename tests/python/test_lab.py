@@ -21,7 +21,7 @@ from lunkeep.lab.apt import Apt
 # The installed command if there is one to test.
 LAB = [os.environ["LUNKEEP_LAB"]] if "LUNKEEP_LAB" in os.environ else [sys.executable, "-m", "lunkeep.lab"]
 IQN = "iqn.2026-11.org.example:test"
-full = pytest.mark.skipif(not os.environ.get("LUNKEEP_FULL"), reason="tests/run --full")
+long = pytest.mark.skipif(os.environ.get("LUNKEEP_TIER") != "long", reason="tests/run --long")
 
 
 def lab(*arguments, cwd=None, **variables):
@@ -192,14 +192,14 @@ def test_run_streams_a_local_script_on_a_guest_from_elsewhere(tmp_path):
     assert (done.returncode, sorted(done.stdout.splitlines()), done.stderr) == (9, lines, "")
 
 
-@full
+@long
 def test_script_can_log_in_by_itself():
     done = lab("run", "--no-login", "--", 'iscsiadm -m discovery -t st -p $PORTAL; iscsiadm -m node -T $TARGET -l')
     assert done.returncode == 0 and "successful" in done.stdout, done
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-@pytest.mark.parametrize("moment", ["booting", pytest.param("running", marks=full)])
+@pytest.mark.parametrize("moment", ["booting", pytest.param("running", marks=long)])
 def test_signal_leaves_nothing_behind(number, moment, tmp_path):
     command = [*LAB, "run", "--nodes", "2", "--", "echo running; sleep 600"]
     environment = {**os.environ, "TMPDIR": str(tmp_path), "LUNKEEP_LAB_ACCEL": "tcg"}
@@ -223,7 +223,7 @@ def test_signal_leaves_nothing_behind(number, moment, tmp_path):
     eventually(lambda: not processes(mark) and not os.listdir(tmp_path), 30)
 
 
-@pytest.mark.parametrize("failure", ["exit 1", pytest.param("exec sleep 600", marks=full)])
+@pytest.mark.parametrize("failure", ["exit 1", pytest.param("exec sleep 600", marks=long)])
 def test_broken_kvm_falls_back_and_node_outlives_its_thread(failure, tmp_path, monkeypatch):
     qemu = tmp_path / "qemu-system-x86_64"
     real = shutil.which(qemu.name)
@@ -247,7 +247,7 @@ def test_broken_kvm_falls_back_and_node_outlives_its_thread(failure, tmp_path, m
         node.kill()
 
 
-@full
+@long
 def test_shell_has_a_terminal():
     ours, theirs = pty.openpty()
     seen = b""
@@ -274,7 +274,7 @@ def test_shell_has_a_terminal():
             os.close(theirs)
 
 
-@full
+@long
 def test_backports_kernel_with_an_added_package(lunkeep_disk):
     guest = get_guest("backports", ["xfsprogs"])
     assert guest.kernel_version != get_guest().kernel_version
@@ -285,7 +285,7 @@ def test_backports_kernel_with_an_added_package(lunkeep_disk):
     assert done.returncode == 1 and "Unable to locate package lunkeep-absent" in done.stderr
 
 
-@full
+@long
 def test_intact_downloads_are_used_again(tmp_path, capsys):
     def download(name):
         files = Apt(tmp_path / name, tmp_path / "kept", [builder.SUITE], ["dpkg"]).download(["base-passwd"])

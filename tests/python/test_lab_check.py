@@ -33,8 +33,8 @@ from lunkeep.lab import (
 )
 from lunkeep.lab.report import Outcome, Report
 
-FULL = bool(os.environ.get("LUNKEEP_FULL"))
-full = pytest.mark.skipif(not FULL, reason="tests/run --full")
+LONG = os.environ.get("LUNKEEP_TIER") == "long"
+long = pytest.mark.skipif(not LONG, reason="tests/run --long")
 
 IQN = "iqn.2026-11.org.example:test"
 SECRET, TARGET_SECRET = "initiator-secret", "secret-of-target"
@@ -319,7 +319,7 @@ def test_lunkeep_passes_every_check_and_no_fault_of_a_node_fails_one(
         node.allow(proxy.portal)
     tape.calls.clear()
     report = run(url, "--destructive", f"--junit={tmp_path}/junit.xml")
-    assert (report["code"], report["verdicts"]) == (0, dict.fromkeys(check.CHECKS, "passed")), report
+    assert (report["code"], report["verdicts"]) == (0, dict.fromkeys(check.CHECKS, "passed")), json.dumps(report)
     assert "proved its own" in report["messages"]["chap"] and "header and data" in report["messages"]["digests"]
     assert [case.get("name") for case in ElementTree.parse(tmp_path / "junit.xml").iter("testcase")] == [*check.CHECKS]
     assert keys(chap_target) == []
@@ -340,7 +340,7 @@ def test_nothing_is_written_reserved_or_mounted_without_destructive(run, proxy, 
     assert scripts and not [script for script in scripts if re.search(r"\bmount\b", script)]
 
 
-@full
+@long
 def test_tgt_passes_io_checks_but_lacks_preempt_and_abort(run, tgt, target):
     report = run(f"iscsi://{tgt}/{IQN}/1", "--destructive")
     others = {"chap": "skipped", "digests": "skipped", "fence_scsi": "failed"}
@@ -349,7 +349,7 @@ def test_tgt_passes_io_checks_but_lacks_preempt_and_abort(run, tgt, target):
     assert json.loads(pr(target, "keys", "--json", url=f"iscsi://{tgt}/{IQN}/1"))["keys"] == []
 
 
-@full
+@long
 def test_controller_and_absent_lun_of_tgt_name_its_disks(tgt, nodes):
     for lun in (0, 7):
         with pytest.raises(lunkeep.Error, match=f"no disk at LUN {lun}; its disks are at LUN 1$"):
@@ -360,7 +360,7 @@ def test_controller_and_absent_lun_of_tgt_name_its_disks(tgt, nodes):
 def test_lun_with_registrations_of_others_is_refused(run, proxy, target):
     pr(target, "register", "--key", "77")
     url = proxy.to(target.portal)
-    for only in [[], *([name] for name in ["digests", "recovery", *WRITING] if FULL)]:
+    for only in [[], *([name] for name in ["digests", "recovery", *WRITING] if LONG)]:
         report = run(url, "--destructive", only=only)
         assert (report["code"], report["verdicts"]) == (2, dict.fromkeys(only or check.CHECKS, "skipped"))
         assert "refusing to write" in report["error"] and "0x77" in report["error"]
@@ -390,13 +390,13 @@ def test_discovery_fails_if_the_target_is_not_listed(run, proxy, target):
     )
 
 
-@full
+@long
 def test_login_fails_for_a_wrong_name_and_later_checks_are_skipped(run, proxy, target):
     report = run(proxy.to(target.portal).replace(":test", ":else"), only=["login", "recovery"])
     assert (report["code"], report["verdicts"]) == (1, {"login": "failed", "recovery": "skipped"})
 
 
-@full
+@long
 def test_chap_fails_if_any_secret_is_accepted(run, proxy, chap_target):
     def correct(pdu):
         if pdu.opcode == LOGIN and b"CHAP_R=" in pdu.data:
@@ -409,7 +409,7 @@ def test_chap_fails_if_any_secret_is_accepted(run, proxy, chap_target):
     assert_fails(run(url, only=["chap"]), "chap", "accepted a wrong CHAP secret")
 
 
-@full
+@long
 def test_digests_fail_if_one_is_wrong(run, proxy, target):
     spoiled = []
 
@@ -421,7 +421,7 @@ def test_digests_fail_if_one_is_wrong(run, proxy, target):
     assert_fails(run(proxy.to(target.portal, spoil), only=["digests"]), "digests", "a wrong data digest")
 
 
-@full
+@long
 def test_file_system_fails_if_data_is_corrupted(run, proxy, target):
     def corrupt(pdu):
         # Only the content of the large file is this random.
@@ -432,7 +432,7 @@ def test_file_system_fails_if_data_is_corrupted(run, proxy, target):
     assert_fails(report, "file-system", "did not read back as written")
 
 
-@full
+@long
 def test_recovery_is_incomplete_if_no_second_login_is_answered(run, proxy, target):
     def refuse(pdu):
         if pdu.opcode == LOGIN and proxy.sent:
@@ -443,7 +443,7 @@ def test_recovery_is_incomplete_if_no_second_login_is_answered(run, proxy, targe
     assert "session recovery timed out" in report["checks"][0]["log"]
 
 
-@full
+@long
 def test_read_keys_fails_if_the_nodes_see_different_keys(run, proxy, target):
     def change(pdu):
         if pdu.opcode == DATA_IN and pdu.cdb[:2] == bytes([RESERVE_IN, 0]) and pdu.node == "node2":
@@ -465,7 +465,7 @@ def test_sg_persist_fails_if_a_stranger_can_write_and_cleans_up(run, proxy, targ
     assert keys(target) == []
 
 
-@full
+@long
 def test_fence_scsi_fails_if_a_write_lands_after_the_fence(run, proxy, target):
     def land(pdu):
         if pdu.opcode == RESPONSE and pdu.header[3] == CONFLICT and pdu.cdb[0] == WRITE:
@@ -477,26 +477,26 @@ def test_fence_scsi_fails_if_a_write_lands_after_the_fence(run, proxy, target):
     assert keys(target) == []
 
 
-@full
+@long
 def test_fence_scsi_fails_if_the_victim_is_told_that_it_wrote(run, proxy, target):
     report = run(proxy.to(target.portal, hide_conflicts), "--destructive", only=["fence_scsi"])
     assert_fails(report, "fence_scsi", "A write by the fenced node1 succeeded")
 
 
-@full
+@long
 def test_login_fails_if_the_lun_cannot_be_read(run, target):
     target.disks[0].inject("error", answer="3/11/00", operation="read")
     assert_fails(run(target.disks[0].url, only=["login"]), "login", "Unrecovered read error")
 
 
-@full
+@long
 @pytest.mark.parametrize("name", ["digests", "file-system", "recovery"])
 def test_writes_that_get_sense_data_fail_their_check(run, target, name):
     target.disks[0].inject("error", answer="3/0c/00", operation="write")
     assert_fails(run(target.disks[0].url, "--destructive", only=[name]), name, "Sense Key : Medium Error")
 
 
-@full
+@long
 def test_recovery_fails_if_writes_are_lost_after_the_drop(run, proxy, target):
     def corrupt(pdu):
         if pdu.opcode == LOGIN and proxy.sent:
@@ -507,7 +507,7 @@ def test_recovery_fails_if_writes_are_lost_after_the_drop(run, proxy, target):
     assert_fails(run(proxy.to(target.portal, corrupt), "--destructive", only=["recovery"]), "recovery", "other data")
 
 
-@full
+@long
 def test_cleanup_preempts_a_key_that_its_node_cannot_remove_and_spares_others(run, proxy, target):
     def twist(pdu):
         if pdu.opcode == RESPONSE and pdu.cdb[:2] == bytes([RESERVE_OUT, 1]):
@@ -519,7 +519,7 @@ def test_cleanup_preempts_a_key_that_its_node_cannot_remove_and_spares_others(ru
     assert keys(target) == [0x77] and target.disks[0].reservations().type is None
 
 
-@full
+@long
 def test_keys_that_cannot_be_removed_are_reported(run, proxy, target):
     def twist(pdu):
         if pdu.opcode == RESPONSE and pdu.cdb[:2] == bytes([RESERVE_OUT, 0]) and pdu.header[3] == 0:
@@ -530,7 +530,7 @@ def test_keys_that_cannot_be_removed_are_reported(run, proxy, target):
     assert "a killed run" in run(target.disks[0].url, "--destructive", only=["sg_persist"])["error"]
 
 
-@full
+@long
 def test_what_the_target_does_not_offer_is_skipped(run, proxy, target):
     for opcode in (RESERVE_IN, RESERVE_OUT):
         target.disks[0].inject("error", answer="5/20/00", operation=hex(opcode))
@@ -539,7 +539,7 @@ def test_what_the_target_does_not_offer_is_skipped(run, proxy, target):
     assert (report["code"], report["verdicts"]) == (0, {**dict.fromkeys(only, "skipped"), "file-system": "passed"})
 
 
-@full
+@long
 def test_lun_in_exclusive_use_fails_no_check(run, target):
     pr(target, "register", "--key", "77")
     pr(target, "reserve", "--key", "77", "--type", "3")
@@ -548,7 +548,7 @@ def test_lun_in_exclusive_use_fails_no_check(run, target):
     assert "a reservation with key 0x77" in report["messages"]["read-keys"]
 
 
-@full
+@long
 def test_large_blocks_required_digests_and_a_read_only_lun(run, tmp_path):
     (tmp_path / "image.raw").write_bytes(bytes(2 << 20))
     with lunkeep.Target(options=["--login", "header_digest=require,data_digest=require"]) as target:
@@ -558,7 +558,7 @@ def test_large_blocks_required_digests_and_a_read_only_lun(run, tmp_path):
         assert report["code"] == 0 and report["messages"]["fence_scsi"] == "The LUN is read-only.", report
 
 
-@full
+@long
 def test_lun_is_found_by_a_manual_scan_or_else_by_a_full_one(run, proxy, target, nodes):
     def reject(pdu):
         # Linux puts the LUN into the first INQUIRY of a manual scan, as SCSI-2 requires.
@@ -587,7 +587,7 @@ def replace_tool(nodes, monkeypatch):
     [
         ("sg_raw", "return 2", "login", "it sent no command"),
         *(
-            pytest.param(*case, marks=full)
+            pytest.param(*case, marks=long)
             for case in [
                 ("dd", ":", "digests", "it sent no command"),
                 ("dd", "return 1", "login", "Linux logged no error from the target"),
@@ -609,7 +609,7 @@ def test_broken_tool_makes_its_check_incomplete(run, target, replace_tool, tool,
     assert keys(target) == []
 
 
-@full
+@long
 def test_read_that_times_out_is_incomplete(run, proxy, target, nodes, monkeypatch):
     real, released = nodes[0].run, threading.Event()
 
@@ -624,7 +624,7 @@ def test_read_that_times_out_is_incomplete(run, proxy, target, nodes, monkeypatc
     released.set()
 
 
-@full
+@long
 def test_unanswered_login_is_incomplete_and_no_proof_that_a_secret_is_refused(run, proxy, chap_target):
     def drop_refusals(pdu):
         if pdu.opcode == LOGIN_RESPONSE and pdu.header[36]:
@@ -636,12 +636,12 @@ def test_unanswered_login_is_incomplete_and_no_proof_that_a_secret_is_refused(ru
     assert (report["code"], report["verdicts"]) == (2, {"login": "incomplete", "recovery": "incomplete"}), report
 
 
-@full
+@long
 def test_login_fails_for_an_absent_lun(run, target):
     assert_fails(run(f"iscsi://{target.portal}/{IQN}/5", only=["login"]), "login", "no disk at LUN 5")
 
 
-@full
+@long
 def test_discovery_fails_if_no_target_is_listed(run, proxy, target):
     def empty(pdu):
         if pdu.opcode == TEXT_RESPONSE:
@@ -650,7 +650,7 @@ def test_discovery_fails_if_no_target_is_listed(run, proxy, target):
     assert_fails(run(proxy.to(target.portal, empty), only=["discovery"]), "discovery", "it lists no targets")
 
 
-@full
+@long
 def test_paused_node_ends_the_run_and_the_other_removes_its_key(run, proxy, target, nodes, monkeypatch):
     real = nodes[0].run
 
@@ -690,7 +690,7 @@ def command(*words):
     return [*lab, "check", *words]
 
 
-@full
+@long
 @pytest.mark.parametrize("kernel", ["stable", "backports"])
 def test_command_passes_with_both_kernels(kernel, chap_target):
     url = f"iscsi://{MUTUAL['account']}{chap_target.portal}/{IQN}/{MUTUAL['rest']}"
@@ -700,7 +700,7 @@ def test_command_passes_with_both_kernels(kernel, chap_target):
     assert done.returncode == 0 and done.stdout.endswith("9 passed, 0 failed, 0 skipped\n"), done.stdout + done.stderr
 
 
-@full
+@long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_to_the_process_group_under_load_leaves_nothing(number, proxy, target, tmp_path):
     loaded = threading.Event()

@@ -13,7 +13,7 @@ from lunkeep.lab import Network, Node, apt, builder, get_guest
 from lunkeep.lab.agent import NoAnswer
 from lunkeep.lab.network import hardware_address
 
-full = pytest.mark.skipif(not os.environ.get("LUNKEEP_FULL"), reason="tests/run --full")
+long = pytest.mark.skipif(os.environ.get("LUNKEEP_TIER") != "long", reason="tests/run --long")
 
 
 def reaches(sender: Node, receiver: Node) -> bool:
@@ -75,7 +75,7 @@ def test_nodes_talk_reboot_and_lose_power(lunkeep_nodes, lunkeep_target) -> None
     assert_serves()
 
 
-@full
+@long
 def test_node_logs_in_to_a_target_on_another_node(lunkeep_nodes) -> None:
     server, client = lunkeep_nodes(2, login=False)
     iqn = "iqn.2026-11.org.example:inner"
@@ -90,7 +90,7 @@ def test_node_logs_in_to_a_target_on_another_node(lunkeep_nodes) -> None:
     server.run("grep -q written disk.raw", check=True)
 
 
-@full
+@long
 def test_added_package_is_installed_and_setup_is_cached(lunkeep_nodes, tmp_path: Path) -> None:
     setup = tmp_path / "setup"
     setup.write_bytes(b"\xef\xbb\xbfid -u hacluster >/etc/seen\r\nsystemctl disable corosync pacemaker\r\n")
@@ -136,7 +136,7 @@ def test_only_a_mirror_of_debian_is_used(sources: str, mirror: str, tmp_path: Pa
     assert apt._mirror() == mirror
 
 
-@full
+@long
 @pytest.mark.parametrize("keyring", ["debian-archive-removed-keys.gpg", "absent.gpg"])
 def test_host_without_the_key_takes_it_from_the_mirror(keyring: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(apt, "_KEYRING", f"/usr/share/keyrings/{keyring}")

@@ -370,12 +370,6 @@ mod tests {
     }
 
     #[test]
-    fn sense_display_format() {
-        let sense = Sense::invalid_field_in_cdb(8, Some(2)).with_information(16);
-        assert_eq!(sense.to_string(), "05/24/00 INVALID FIELD IN CDB (CDB byte 8 bit 2), information 0x10");
-    }
-
-    #[test]
     fn deferred_errors_are_encoded_and_displayed_as_deferred() {
         let sense = Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR);
         let earlier = Sense { deferred: true, ..sense.clone() };

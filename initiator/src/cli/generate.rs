@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory as _, Subcommand};
 use clap_complete::Shell;
-use lunkeep_console::output_file;
+use lunkeep_host::output_file;
 
 use super::failure::Failure;
 use super::{Cli, output};

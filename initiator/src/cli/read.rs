@@ -6,7 +6,7 @@ use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use lunkeep_console::output_file::OutputFile;
+use lunkeep_host::output_file::OutputFile;
 use serde_json::json;
 
 use super::connection::ConnectionArguments;

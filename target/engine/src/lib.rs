@@ -14,6 +14,8 @@ pub mod limits;
 #[doc(hidden)]
 pub mod lun;
 mod reactor;
+#[doc(hidden)]
+pub mod refusal;
 pub mod server;
 pub mod store;
 #[doc(hidden)]

@@ -17,7 +17,7 @@ pub(super) struct AccessFlags {
     /// File containing the CHAP secret; read by the server
     #[arg(long, value_name = "FILE", requires = "chap_user")]
     pub(super) chap_secret_file: Option<PathBuf>,
-    /// Initiator that may log in; may be repeated. Without an access rule, only this host may
+    /// Initiator that may log in; may be repeated. Without an access rule, only this user and root on this host may
     #[arg(long, value_name = "NAME", value_parser = IscsiName::foreign)]
     pub(super) allow_initiator: Vec<IscsiName>,
     /// Address or network from which initiators may log in and discover; may be repeated

@@ -23,8 +23,8 @@ use super::ctl::client::{Client, Failure};
 use super::{Exit, output};
 use crate::backend::file::bounded;
 use crate::http::registry;
+use crate::manager::luns::restore::{RestoreLun, ServedDisks};
 use crate::manager::model::LunChanged;
-use crate::manager::restore::{RestoreLun, ServedDisks};
 use crate::settings::spec::parse_listen;
 use crate::volume::backup::create::{self, disk_usage};
 use crate::volume::backup::directory::{Directory, Purpose};
@@ -213,7 +213,7 @@ pub(super) fn run(BackupArgs { json, command }: &BackupArgs) -> Exit {
     console.bar.finish_and_clear();
     match done {
         Ok(()) => Exit::Success,
-        Err(failure) => failure.exit().with_error(failure),
+        Err(failure) => failure.report(),
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use clap_complete::Shell;
-use lunkeep_console::output_file;
+use lunkeep_host::output_file;
 
 use super::{Exit, output};
 use crate::settings::{config, portal_addresses};

@@ -78,7 +78,7 @@ pub(super) async fn accept<D: Listener>(
                 // In `tgtd` mode, stop other processes from changing the settings that `tgtadm` manages.
                 // Exempt connections from this process, which executes `tgtadm` calls through its own control
                 // socket.
-                let is_guest = manager.configuration.active().is_tgtd && !D::is_own(&stream);
+                let is_guest = manager.configuration.running().is_tgtd && !D::is_own(&stream);
                 let (manager, gate) = (manager.clone(), if is_guest { gate.beside_tgtadm() } else { gate });
                 let slot = Arc::new(ConnectionSlot::enter(&pools, peer));
                 connection::spawn(Box::new(stream), manager, gate, slot);

@@ -29,9 +29,10 @@ use super::routes::{Answer, BACKUPS, ROUTES, Route, STOP, TRACE};
 use super::slot::ConnectionSlot;
 use crate::limits::CONTROL_BODY_LEN_MAX;
 use crate::manager::backup::session;
-use crate::manager::changes;
+use crate::manager::locks;
 use crate::manager::refusal::ApiError;
 use crate::manager::state::Manager;
+use crate::refusal::{Code, Refusal};
 use crate::tasks;
 use crate::volume::backup::model::CaptureRequest;
 use crate::volume::backup::wire;
@@ -90,7 +91,7 @@ impl Gate {
             let (scheme, rest) = value.split_at_checked(7)?;
             scheme.eq_ignore_ascii_case(b"bearer ").then_some(rest)
         });
-        match (given, &manager.configuration.active().web) {
+        match (given, &manager.configuration.running().web) {
             (Some(given), Some(web)) if web.token.is(given) => Rights::All,
             (Some(given), Some(web)) if web.read_token.as_ref().is_some_and(|token| token.is(given)) => {
                 Rights::Read
@@ -169,7 +170,7 @@ async fn answer_to(
     if !public && user.is_none() {
         let reason =
             "authentication required: send the header `Authorization: Bearer TOKEN` with the server's token";
-        return Err(ApiError { status: StatusCode::UNAUTHORIZED, reason: reason.into() });
+        return Err(ApiError::new(StatusCode::UNAUTHORIZED, Refusal::new(Code::Unauthorized, reason)));
     }
     if let Some(page) = page.filter(|_| head.method == Method::GET) {
         return Ok(show(page, &manager));
@@ -177,35 +178,32 @@ async fn answer_to(
     let Some(route) = of_path.iter().find(|route| route.method == head.method) else {
         return Err(match methods_of(path).as_str() {
             "" => ApiError::absent(format!("there is no {path}")),
-            methods => {
-                ApiError { status: StatusCode::METHOD_NOT_ALLOWED, reason: format!("{path} takes {methods}") }
-            }
+            methods => ApiError::new(
+                StatusCode::METHOD_NOT_ALLOWED,
+                Refusal::new(Code::MethodNotAllowed, format!("{path} takes {methods}")),
+            ),
         });
     };
     let is_change = route.method != Method::GET;
     // Refuse the trace route to read-only clients although it is a GET, because it starts a PDU capture and
     // reveals what initiators send.
     if matches!(rights, Rights::Public | Rights::Read) && (is_change || path == TRACE) {
-        let reason = "this token is read-only".into();
-        return Err(ApiError { status: StatusCode::FORBIDDEN, reason });
+        return Err(ApiError::forbidden("this token is read-only"));
     }
     if slot.peer.is_some() && path.starts_with(BACKUPS) {
-        let reason = "backups are made through the control socket".into();
-        return Err(ApiError { status: StatusCode::FORBIDDEN, reason });
+        return Err(ApiError::forbidden("backups are made through the control socket"));
     }
     if path == STOP {
         if slot.peer.is_some() {
-            let reason = "the server can be stopped only through the control socket".into();
-            return Err(ApiError { status: StatusCode::FORBIDDEN, reason });
+            return Err(ApiError::forbidden("the server can be stopped only through the control socket"));
         }
         slot.awaited.get_or_init(|| manager.stop.awaited());
     } else if rights == Rights::Operate
         && is_change
         && !OPERATIONS.iter().any(|allowed| path.starts_with(allowed))
     {
-        return Err(ApiError::conflict(
-            "this server is a tgtd; change its targets, LUNs and access rules with tgtadm",
-        ));
+        return Err(ApiError::conflict(Code::Unsupported, "this server is a tgtd")
+            .advise("change its targets, LUNs and access rules with tgtadm"));
     }
     let request = read_body(route, head, body).await?;
     let input = Input { query: head.uri.query().unwrap_or_default(), body: &request };
@@ -282,7 +280,7 @@ async fn change(
 ) -> Result<Value, ApiError> {
     let peer = peer.map_or("local".into(), |peer| peer.to_string());
     let request = redacted(&request).to_string();
-    let done = changes::make(handler).await;
+    let done = locks::make(handler).await;
     let outcome = done.as_ref().map_or_else(|refusal| refusal.status, |_| StatusCode::OK).as_u16();
     tracing::info!(%peer, path, %request, outcome, "change requested over the control interface");
     done
@@ -305,10 +303,8 @@ async fn read_body(route: &Route, head: &Parts, body: Incoming) -> Result<Value,
     let body = match received.await {
         Ok(Ok(body)) => body.to_bytes(),
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            return Err(ApiError {
-                status: StatusCode::PAYLOAD_TOO_LARGE,
-                reason: format!("the body is longer than {CONTROL_BODY_LEN_MAX} bytes"),
-            });
+            let cause = format!("the body is longer than {CONTROL_BODY_LEN_MAX} bytes");
+            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, Refusal::new(Code::TooLarge, cause)));
         }
         Ok(Err(error)) => return Err(ApiError::malformed(format!("the body: {error}"))),
         Err(_) => return Err(ApiError::malformed("timed out waiting for the request body")),

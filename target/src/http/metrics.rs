@@ -9,7 +9,7 @@ use crate::image::Disk as _;
 use crate::limits::METRICS_LUNS_MAX;
 use crate::lun::health::State;
 use crate::manager::gateway::status::{Gateways, LunGateway};
-use crate::manager::io::LunIoStatus;
+use crate::manager::luns::limit::LunIoStatus;
 use crate::manager::state::Manager;
 use crate::server::TargetStatus;
 use crate::server::counters::{LATENCY_BOUNDS, Operation, OperationTotals};
@@ -137,7 +137,7 @@ fn luns(text: &mut Text, manager: &Manager, targets: &[TargetStatus]) {
     let all = targets.iter().flat_map(|target| {
         let own = inventory.get(&target.name);
         target.luns.iter().filter_map(move |status| {
-            let lun = own?.luns.get(&status.number)?;
+            let lun = own?.get(&status.number)?;
             Some(Lun {
                 target: target.name.as_str(),
                 number: status.number.to_string(),

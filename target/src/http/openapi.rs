@@ -7,14 +7,21 @@ use serde_json::{Map, Value, json};
 
 use super::pages::PAGES;
 use super::request::Input;
+use super::routes::Kind;
 use super::routes::{ROUTES, Route, TRACE};
+use crate::manager::model::Preview;
 use crate::manager::refusal::Body;
 
 const SCHEMAS: &str = "/components/schemas/";
 
 /// Requests whose schema has another name than its type. Generated clients use these names.
-const ALIASES: [(&str, &str); 3] =
-    [("/v1/luns/limit", "LimitLun"), ("/v1/targets/login", "ChangeLogin"), ("/v1/luns/reopen", "ReopenLun")];
+const ALIASES: [(&str, &str); 5] = [
+    ("/v1/luns/remove", "LunName"),
+    ("/v1/snapshots/cancel", "CancelMerge"),
+    ("/v1/luns/limit", "LimitLun"),
+    ("/v1/targets/login", "ChangeLogin"),
+    ("/v1/luns/reopen", "ReopenLun"),
+];
 
 /// The error statuses and their descriptions.
 const REFUSALS: [(u16, &str); 8] = [
@@ -32,6 +39,7 @@ fn document() -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = SCHEMAS.into());
     let mut generator = settings.into_generator();
     generator.subschema_for::<Body>();
+    generator.subschema_for::<Preview>();
     let mut name = |schema: fn(&mut _) -> schemars::Schema| {
         let reference = schema(&mut generator).to_value();
         reference["$ref"].as_str().unwrap().rsplit('/').next().unwrap().to_owned()
@@ -103,7 +111,15 @@ fn operation(route: &Route, request: &str, response: &str, schemas: &mut Map<Str
             json!({"description": "With `strict`: a LUN is stalled or failed", "content": content("Error")});
     }
     let mut schema = schemas[request].clone();
-    if route.description.is_saved {
+    if route.kind != Kind::Plain {
+        // An extension, so that a generated client keeps one type for the response.
+        operation["x-dry-run-response"] = content("Preview");
+        schema["properties"]["dry_run"] = json!({
+            "anyOf": [{"type": "boolean"}, {"type": "null"}],
+            "description": "Make all checks, change nothing, and answer with a `Preview`",
+        });
+    }
+    if route.kind == Kind::Saved {
         schema["properties"]["temporary"] = json!({
             "anyOf": [{"type": "boolean"}, {"type": "null"}],
             "description": "True: do not save the change. False: fail if the server has no configuration file",

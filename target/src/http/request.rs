@@ -4,10 +4,11 @@
 use std::fmt::Display;
 
 use lunkeep_common::config::nearest;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Map;
 use serde_json::Value;
 
+use crate::manager::model::Mode;
 use crate::manager::refusal::ApiError;
 
 /// A request that has not been deserialized. A GET has only a query, and a POST only a body.
@@ -28,17 +29,15 @@ impl Input<'_> {
         serde_path_to_error::deserialize(self.body).map_err(|error| invalid("body", &error))
     }
 
-    /// Splits the optional field `temporary` from the rest of the body.
-    pub(super) fn without_temporary(self) -> Result<(Option<bool>, Value), ApiError> {
-        #[derive(Deserialize)]
-        struct Flag {
-            temporary: Option<bool>,
-        }
+    /// Splits the `fields` that say how to make a change from the rest of the body.
+    pub(super) fn without_mode(self, fields: &[&str]) -> Result<(Mode, Value), ApiError> {
         let mut rest = self.body.clone();
-        if let Some(fields) = rest.as_object_mut() {
-            fields.remove("temporary");
+        let mut mode = Map::new();
+        if let Some(members) = rest.as_object_mut() {
+            mode.extend(fields.iter().filter_map(|field| members.remove_entry(*field)));
         }
-        Ok((self.body::<Flag>()?.temporary, rest))
+        mode.retain(|_, value| !value.is_null());
+        Ok((Input { body: &mode.into(), ..self }.body()?, rest))
     }
 }
 
@@ -94,7 +93,7 @@ mod tests {
             (lun(json!({"number": 65536})), "`luns[1].number`: invalid value: integer `65536`"),
             (lun(json!({"number": 1.5})), "`luns[1].number`: invalid type"),
         ] {
-            let error = body::<AddTarget>(&request).err().unwrap().reason;
+            let error = body::<AddTarget>(&request).err().unwrap().to_string();
             assert!(error.contains(part), "{request}: {error}");
         }
     }
@@ -107,7 +106,7 @@ mod tests {
             json!({"user": "u", "secret": ["123456"]}),
             json!({"user": "u", "password": "123456"}),
         ] {
-            let error = body::<ChangeAccess>(&json!({"mutual_chap": account})).err().unwrap().reason;
+            let error = body::<ChangeAccess>(&json!({"mutual_chap": account})).err().unwrap().to_string();
             assert!(error.contains("`mutual_chap") && !error.contains("123456"), "{error}");
         }
     }
@@ -133,7 +132,7 @@ mod tests {
                 "`wait`: invalid value: integer `61`, expected a whole number from 0 to 60",
             ),
         ] {
-            let error = parse(query).unwrap_err().reason;
+            let error = parse(query).unwrap_err().to_string();
             assert!(error.contains(part), "{query}: {error}");
         }
     }

@@ -8,14 +8,25 @@ use serde_json::Value;
 
 use super::request::Input;
 use crate::manager::access::model as access;
+use crate::manager::connections;
 use crate::manager::gateway::status as gateways;
+use crate::manager::group;
+use crate::manager::health;
+use crate::manager::luns::clones;
+use crate::manager::luns::convert;
+use crate::manager::luns::delete;
+use crate::manager::luns::limit;
+use crate::manager::luns::lost_writes;
+use crate::manager::luns::relocate;
+use crate::manager::luns::restore;
+use crate::manager::model;
 use crate::manager::refusal::ApiError;
+use crate::manager::save;
 use crate::manager::snapshots::model as snapshots;
 use crate::manager::state::Manager;
-use crate::manager::{
-    clones, connections, convert, delete, group, health, io, listing, lost_writes, model, relocate, restore,
-    save, users, users_query,
-};
+use crate::manager::status::listing;
+use crate::manager::status::users_query;
+use crate::manager::users;
 use crate::volume::backup::model as backup;
 
 /// The future that a handler returns.
@@ -28,17 +39,38 @@ pub(crate) struct Route {
     pub(crate) path: &'static str,
     /// Whether the route is served over TCP without a token.
     pub(super) public: bool,
+    pub(crate) kind: Kind,
     /// Validates the request. The handler runs only when the result is polled.
     pub(crate) start: fn(Arc<Manager>, Input<'_>) -> Result<Answer, ApiError>,
     #[cfg(test)]
     pub(crate) description: Description,
 }
 
+/// Which of the [common fields](model::Mode) a route takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A query, a fault for tests, or a part of another command.
+    Plain,
+    Change,
+    /// A change that is saved.
+    Saved,
+}
+
+impl Kind {
+    pub(crate) const fn fields(self) -> &'static [&'static str] {
+        match self {
+            Self::Plain => &[],
+            Self::Change => &["dry_run"],
+            Self::Saved => &["dry_run", "temporary"],
+        }
+    }
+}
+
 /// What the OpenAPI document and its tests need of a route.
 #[cfg(test)]
 pub(crate) struct Description {
     pub(super) summary: &'static str,
-    pub(super) is_saved: bool,
+
     pub(super) request: fn(&mut schemars::SchemaGenerator) -> schemars::Schema,
     pub(super) response: fn(&mut schemars::SchemaGenerator) -> schemars::Schema,
     pub(crate) validate: fn(Input<'_>) -> Result<(), ApiError>,
@@ -47,21 +79,26 @@ pub(crate) struct Description {
 macro_rules! route {
     (@read GET $input:ident) => { $input.query() };
     (@read POST $input:ident) => { $input.body() };
-    // A change to the configuration. Its request may have the further field `temporary`.
+    // A change to the configuration.
     (SAVED $path:literal $handler:ident($request:ty) -> $response:ty, $summary:literal) => {
-        route!(POST $path, $request, $response, $summary, true, |manager, input| {
-            let (temporary, rest) = input.without_temporary()?;
-            let saving = save::Saving::new(temporary);
+        route!(@change Saved $path $handler($request) -> $response, $summary)
+    };
+    // A change to images or sessions.
+    (CHANGE $path:literal $handler:ident($request:ty) -> $response:ty, $summary:literal) => {
+        route!(@change Change $path $handler($request) -> $response, $summary)
+    };
+    (@change $kind:ident $path:literal $handler:ident($request:ty) -> $response:ty, $summary:literal) => {
+        route!(POST $path, $request, $response, $summary, $kind, |manager, input| {
+            let (mode, rest) = input.without_mode(Kind::$kind.fields())?;
             let request: $request = Input { body: &rest, ..input }.body()?;
             Ok(Box::pin(async move {
-                let response: $response = manager.$handler(request, &saving).await?;
-                manager.share_changes(&saving).await?;
+                let response: model::Outcome<$response> = manager.$handler(request, mode).await?;
                 serde_json::to_value(response).map_err(unserializable)
             }))
         })
     };
     ($method:ident $path:literal $handler:ident($request:ty) -> $response:ty, $summary:literal) => {
-        route!($method $path, $request, $response, $summary, false, |manager, input| {
+        route!($method $path, $request, $response, $summary, Plain, |manager, input| {
             let request: $request = route!(@read $method input)?;
             Ok(Box::pin(async move {
                 let response: $response = manager.$handler(request).await?;
@@ -69,16 +106,17 @@ macro_rules! route {
             }))
         })
     };
-    ($method:ident $path:literal, $request:ty, $response:ty, $summary:literal, $is_saved:literal, $start:expr) => {
+    ($method:ident $path:literal, $request:ty, $response:ty, $summary:literal, $kind:ident, $start:expr) => {
         Route {
             method: Method::$method,
             path: $path,
             public: false,
+            kind: Kind::$kind,
             start: $start,
             #[cfg(test)]
             description: Description {
                 summary: $summary,
-                is_saved: $is_saved,
+
                 request: schemars::SchemaGenerator::subschema_for::<$request>,
                 response: schemars::SchemaGenerator::subschema_for::<$response>,
                 validate: |input| input.body::<$request>().map(drop),
@@ -115,19 +153,20 @@ pub(crate) static ROUTES: &[Route] = &[
         "Show the reservation history of a LUN"),
     route!(GET "/v1/events" events(model::EventsQuery) -> model::Events,
         "List recent events, optionally waiting for new ones"),
-    route!(POST "/v1/reload" reload(model::Reload) -> model::Reloaded,
+    route!(CHANGE "/v1/reload" reload(model::Reload) -> model::Reloaded,
         "Reload the configuration and apply the differences"),
-    route!(POST "/v1/save" save(save::Save) -> save::Saved,
+    route!(GET "/v1/save" unsaved(model::Nothing) -> save::Unsaved, "List the temporary changes"),
+    route!(CHANGE "/v1/save" save(save::Save) -> save::Saved,
         "Write temporary changes to the configuration file"),
-    route!(POST "/v1/drain" drain(model::Drain) -> model::Drained,
+    route!(CHANGE "/v1/drain" drain(model::Drain) -> model::Drained,
         "Refuse new logins and ask initiators to log out"),
-    route!(POST "/v1/stop" request_stop(model::Nothing) -> model::Nothing,
+    route!(CHANGE "/v1/stop" request_stop(model::StopServer) -> model::Nothing,
         "On the control socket only: stop the server; the response comes when the images are closed"),
-    route!(POST "/v1/sessions/logout" logout(model::Logout) -> model::SessionsEnded,
+    route!(CHANGE "/v1/sessions/logout" logout(model::Logout) -> model::SessionsEnded,
         "Ask initiators to log out, and drop the sessions that do not"),
     route!(GET "/v1/connections" connections(model::Nothing) -> connections::Connections,
         "List the connections of all sessions"),
-    route!(POST "/v1/connections/close" close_connection(connections::CloseConnection) -> connections::ConnectionsClosed,
+    route!(CHANGE "/v1/connections/close" close_connection(connections::CloseConnection) -> connections::ConnectionsClosed,
         "Close a connection or a session at once"),
     route!(GET "/v1/access" show_access(access::AccessQuery) -> access::AccessRules,
         "Show who may log in to a target or to discovery"),
@@ -149,42 +188,42 @@ pub(crate) static ROUTES: &[Route] = &[
     route!(SAVED "/v1/luns" add_lun(model::AddLun) -> model::LunChanged, "Add a LUN"),
     route!(SAVED "/v1/luns/clone" clone_lun(clones::CloneLun) -> clones::Cloned,
         "Create and serve clones of a golden image or a LUN: all of them, or none"),
-    route!(SAVED "/v1/luns/remove" remove_lun(model::LunName) -> model::LunRemoved,
+    route!(SAVED "/v1/luns/remove" remove_lun(model::RemoveLun) -> model::LunRemoved,
         "Stop serving a LUN, and close its image"),
     route!(SAVED "/v1/luns/delete" delete_lun(delete::DeleteLun) -> delete::LunDeleted,
         "Stop serving a LUN, and delete its image with its snapshots and state"),
     route!(SAVED "/v1/luns/rename" rename_lun(relocate::RenameLun) -> model::LunChanged,
         "Rename a LUN's image, with its state and snapshots"),
-    route!(POST "/v1/luns/grow" grow_lun(model::GrowLun) -> model::LunChanged, "Grow a LUN"),
-    route!(SAVED "/v1/luns/limit" limit_lun(io::LunLimits) -> io::LunLimits,
+    route!(CHANGE "/v1/luns/grow" grow_lun(model::GrowLun) -> model::LunChanged, "Grow a LUN"),
+    route!(SAVED "/v1/luns/limit" limit_lun(limit::LunLimits) -> limit::LunLimits,
         "Change the IOPS and bandwidth limits of a LUN"),
     route!(SAVED "/v1/luns/update" update_lun(model::UpdateLun) -> model::LunChanged,
         "Change the options of a LUN without interrupting it"),
-    route!(POST "/v1/luns/snapshot" snapshot_lun(model::SnapshotLun) -> model::Snapshot,
+    route!(CHANGE "/v1/luns/snapshot" snapshot_lun(model::SnapshotLun) -> model::Snapshot,
         "Snapshot a LUN: its image becomes the parent of a new one"),
-    route!(POST "/v1/luns/reset" reset_lun(model::ForceLun) -> snapshots::LunReset,
+    route!(CHANGE "/v1/luns/reset" reset_lun(model::ForceLun) -> snapshots::LunReset,
         "Discard a LUN's changes since its latest snapshot, or else since it was cloned"),
     route!(SAVED "/v1/luns/convert" convert_lun(convert::ConvertLun) -> convert::LunConverted,
         "Move a LUN to a new file in any format; the response comes when the data is copied"),
-    route!(POST "/v1/luns/detach" detach_lun(convert::DetachLun) -> model::LunChanged,
+    route!(CHANGE "/v1/luns/detach" detach_lun(convert::DetachLun) -> model::LunChanged,
         "Make a clone independent of its golden image; the response comes when the data is copied"),
-    route!(POST "/v1/luns/reopen" reopen_lun(model::ForceLun) -> model::LunChanged,
+    route!(CHANGE "/v1/luns/reopen" reopen_lun(model::ForceLun) -> model::LunChanged,
         "Close the image of a failed LUN and open it again"),
-    route!(POST "/v1/luns/clear-loss" clear_loss(lost_writes::ClearLoss) -> model::LunChanged,
+    route!(CHANGE "/v1/luns/clear-loss" clear_loss(lost_writes::ClearLoss) -> model::LunChanged,
         "Let initiators whose writes were lost continue without attaching the disk again"),
-    route!(POST "/v1/luns/eject" eject_medium(model::ForceLun) -> model::LunChanged,
+    route!(CHANGE "/v1/luns/eject" eject_medium(model::ForceLun) -> model::LunChanged,
         "Eject the medium of a removable LUN"),
-    route!(POST "/v1/luns/insert" insert_medium(model::InsertMedium) -> model::LunChanged,
+    route!(SAVED "/v1/luns/insert" insert_medium(model::InsertMedium) -> model::LunChanged,
         "Insert a medium into a removable LUN"),
     route!(GET "/v1/users" users(users_query::UsersQuery) -> users::Users,
         "List the targets and hosts that a change to a LUN, or a revert, would affect"),
     route!(GET "/v1/snapshots" snapshots(snapshots::SnapshotsQuery) -> snapshots::TargetSnapshots,
         "List snapshots, with the progress of merges"),
-    route!(POST "/v1/snapshots" create_snapshot(snapshots::CreateSnapshot) -> snapshots::SnapshotChanged,
+    route!(CHANGE "/v1/snapshots" create_snapshot(snapshots::CreateSnapshot) -> snapshots::SnapshotChanged,
         "Snapshot all writable LUNs of one target or of all, at one instant"),
-    route!(POST "/v1/snapshots/revert" revert_snapshot(snapshots::RevertSnapshot) -> snapshots::SnapshotChanged,
+    route!(CHANGE "/v1/snapshots/revert" revert_snapshot(snapshots::RevertSnapshot) -> snapshots::SnapshotChanged,
         "Return the LUNs that have a snapshot to it"),
-    route!(POST "/v1/snapshots/delete" delete_snapshot(snapshots::DeleteSnapshot) -> snapshots::SnapshotChanged,
+    route!(CHANGE "/v1/snapshots/delete" delete_snapshot(snapshots::DeleteSnapshot) -> snapshots::SnapshotChanged,
         "Delete a snapshot; the response comes when its files are merged"),
     route!(POST "/v1/snapshots/cancel" cancel_merge(snapshots::DeleteSnapshot) -> snapshots::SnapshotChanged,
         "Stop the merge of a snapshot that is being deleted"),
@@ -198,11 +237,11 @@ pub(crate) static ROUTES: &[Route] = &[
         "List the gateways and the LUNs that they own"),
     route!(GET "/v1/group" show_group(model::Nothing) -> group::GroupConfiguration,
         "Show the configuration that the gateways share"),
-    route!(POST "/v1/group" apply_group(group::ApplyGroup) -> model::Reloaded,
+    route!(CHANGE "/v1/group" apply_group(group::ApplyGroup) -> model::Reloaded,
         "Change the configuration of all gateways"),
-    route!(POST "/v1/gateways/move" move_lun(gateways::MoveLun) -> gateways::Gateways,
+    route!(CHANGE "/v1/gateways/move" move_lun(gateways::MoveLun) -> gateways::Gateways,
         "Move a LUN to another gateway"),
-    route!(POST "/v1/gateways/drain" drain_gateway(gateways::DrainGateway) -> gateways::Gateways,
+    route!(CHANGE "/v1/gateways/drain" drain_gateway(gateways::DrainGateway) -> gateways::Gateways,
         "Move all LUNs off a gateway and keep them off"),
     route!(GET "/v1/faults" faults(model::Nothing) -> model::Faults, "List injected faults"),
     route!(POST "/v1/faults" add_fault(model::AddFault) -> model::Fault, "For testing: inject a command fault"),

@@ -66,8 +66,8 @@ impl ConnectionSlot {
         let [unauthenticated, authenticated] = &self.pools.refusals;
         let limit = if admitted { authenticated } else { unauthenticated };
         if let Some(left_out) = limit.admit(Instant::now()) {
-            let (peer, reason) = (self.peer.map(tracing::field::display), &refusal.reason);
-            tracing::info!(peer, %reason, left_out, "control request refused");
+            let peer = self.peer.map(tracing::field::display);
+            tracing::info!(peer, reason = %refusal, left_out, "control request refused");
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Shows and changes the access rules and login keys of a served target, and the access rules of discovery.
 
 pub(crate) mod model;
-mod restriction;
+
+use std::collections::{BTreeSet, HashSet};
 
 use hyper::StatusCode;
 use lunkeep_common::name::IscsiName;
@@ -9,94 +10,51 @@ use lunkeep_common::name::IscsiName;
 use self::model::{
     AccessChanged, AccessQuery, Account, ChangeAccess, Initiator, LoginQuery, MappedLun, TargetLogin,
 };
-use super::changes::{BeginChangeError, Scope};
-use super::connections::all_ended;
-use super::gateway::rbd::check_group_logins;
+use super::change::{Origin, Proposal};
+use super::locks::Scope;
+use super::model::{Mode, Outcome, Preview};
 use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed, secret_file};
-use super::save::Saving;
 use super::state::Manager;
-use crate::server::{Excluded, SessionPolicy};
+use crate::refusal::{Code, Remedy};
+use crate::server::SessionPolicy;
 use crate::settings::access::AccessLists as _;
 use crate::settings::access::AccessRules;
-use crate::settings::model::{ServeSpec, TargetSpec};
-use crate::settings::plan::Plan;
+use crate::settings::login::LoginKeys;
+use crate::settings::model::ServeSpec;
 use crate::settings::secret;
 use crate::settings::spec::{Authentication, Credential, LunAddress};
+use crate::topology::access::Ties;
 use crate::topology::access::{Entry, Grant, Others, ReadOnly, Selector};
 use crate::topology::config::LunMap;
 use crate::topology::sources::Sources;
-use crate::volume::open::server_config::login_policy;
 
 impl Manager {
-    /// Puts the settings of `spec` in force, apart from its LUNs and portal groups.
-    pub(super) async fn set_target(
-        &self,
-        name: &IscsiName,
-        spec: TargetSpec,
-        sessions: SessionPolicy,
-    ) -> Result<Excluded, ApiError> {
-        let TargetSpec { alias, access, login, redirect, .. } = spec;
-        let policy = login_policy(&access, &login, &self.configuration.active().settings)
-            .map_err(ApiError::malformed)?;
-        if self.history.extends_view(name, &access) {
-            self.history.record_export(name, &access, self.inventory.luns_of(name)).await?;
-        }
-        self.numbers.remember();
-        let excluded =
-            self.server.set_target(name, (alias.clone(), redirect.clone()), policy, sessions).await?;
-        if let Some(own) = self.inventory.targets().get_mut(name) {
-            (own.alias, own.access, own.login, own.redirect) = (alias, access.clone(), login, redirect);
-        }
-        super::portals::listen_for(&self.server, &self.configuration.active(), &access).await;
-        if sessions == SessionPolicy::Update {
-            // Initiators that are logged in may have gained disks.
-            self.server.known_disks_savers().save_one().await;
-        }
-        Ok(excluded)
-    }
-
-    /// Waits for other changes to a target's settings, and then changes them without being refused.
-    pub(super) async fn follow_up(
-        &self,
-        name: &IscsiName,
-        sessions: SessionPolicy,
-        change: impl FnOnce(&mut TargetSpec),
-    ) -> Result<Excluded, ApiError> {
-        let _under_way = loop {
-            match self.changes.begin(vec![Scope::Settings(name.clone())]) {
-                Err(BeginChangeError::UnderWay(other)) => self.changes.over(&other).await,
-                begun => break begun?,
-            }
-        };
-        let mut spec = self.inventory.target_spec(name)?;
-        change(&mut spec);
-        self.set_target(name, spec, sessions).await
-    }
-
     /// The numbers of a target's LUNs, including those that failed to open.
-    fn lun_numbers(&self, target: &IscsiName) -> Vec<u16> {
-        let failed = self.inventory.failed_luns().into_keys().filter(|lun| lun.target == *target);
-        failed.map(|lun| lun.number).chain(self.inventory.luns_of(target).into_keys()).collect()
+    fn lun_numbers(&self, name: &IscsiName) -> BTreeSet<u16> {
+        self.configuration
+            .running()
+            .target(name)
+            .map(|target| target.luns.keys().copied().collect())
+            .unwrap_or_default()
     }
 
     /// The numbers of the LUNs that were added to a target but not saved.
-    fn temporary_luns(&self, target: &IscsiName) -> Vec<u16> {
-        let mut luns = self.inventory.named_where(|lun| lun.target == *target);
-        luns.retain(|own| self.configuration.additions().lun(&own.address(), &own.lun).is_some());
-        luns.iter().map(|own| own.number).collect()
-    }
-
-    /// Removes the grants of a LUN that is no longer served.
-    pub(super) async fn remove_grants(&self, lun: &LunAddress) -> Result<(), ApiError> {
-        let remove = |access: &mut AccessRules| access.remove_lun(lun.number, &self.lun_numbers(&lun.target));
-        let Ok(old) = self.inventory.access(Some(&lun.target)) else { return Ok(()) };
-        let mut new = old.clone();
-        remove(&mut new);
-        if new != old {
-            self.follow_up(&lun.target, SessionPolicy::Keep, |spec| remove(&mut spec.access)).await?;
+    fn temporary_luns(&self, name: &IscsiName) -> Vec<u16> {
+        let running = self.configuration.running();
+        let saved = self.configuration.saved();
+        let Some(target) = running.target(name) else { return Vec::new() };
+        let saved_luns = saved.target(name).map(|target| &target.luns);
+        let mut numbers = Vec::new();
+        for (&number, source) in &target.luns {
+            let lun = LunAddress { target: name.clone(), number };
+            let path = |spec: &ServeSpec| spec.image(&lun).map(|image| image.path.clone());
+            if saved_luns.and_then(|luns| luns.get(&number)) != Some(source) && path(&running) != path(&saved)
+            {
+                numbers.push(number);
+            }
         }
-        Ok(())
+        numbers
     }
 
     fn subject(&self, target: Option<&str>, discovery: bool) -> Result<Option<IscsiName>, ApiError> {
@@ -125,8 +83,8 @@ impl Manager {
     pub(crate) async fn change_access(
         &self,
         request: ChangeAccess,
-        saving: &Saving,
-    ) -> Result<AccessChanged, ApiError> {
+        mode: Mode,
+    ) -> Result<Outcome<AccessChanged>, ApiError> {
         let target = self.subject(request.target.as_deref(), request.discovery)?;
         let sessions = match (request.end_sessions, request.keep_sessions) {
             (true, true) => {
@@ -136,8 +94,7 @@ impl Manager {
             (false, true) => SessionPolicy::Keep,
             (false, false) => SessionPolicy::Update,
         };
-        let under_way =
-            self.changes.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
+        let lock = self.locks.begin(vec![target.clone().map_or(Scope::Configuration, Scope::Settings)])?;
         let old = self.inventory.access(target.as_ref())?;
         let change_in = |spec: &ServeSpec| {
             Some(self.changed(&spec.access(target.as_ref())?, target.as_ref(), &request).ok()?.0)
@@ -152,8 +109,8 @@ impl Manager {
                     && request.others.is_none()
                     && request.allow_from.is_none()
                     && request.one_port_per_name.is_none()
-                    && self.writes_file(saving)
-                    && change_in(&self.configuration.current()).is_some() =>
+                    && self.writes_file(mode)
+                    && change_in(&self.configuration.saved()).is_some() =>
             {
                 (old.clone(), Vec::new())
             }
@@ -161,7 +118,7 @@ impl Manager {
             // Check the other gateways first, since the error "there is no entry" would suggest that the
             // revocation is complete.
             Err(refusal) if !request.remove_initiators.is_empty() || !request.remove_chap.is_empty() => {
-                drop(under_way);
+                drop(lock);
                 if let Some(rollout) = &self.rollout {
                     rollout.await_latest().await?;
                 }
@@ -169,28 +126,19 @@ impl Manager {
             }
             changed => changed?,
         };
-        // Take the `users` lock only if the request adds CHAP secrets. Other operations hold that lock across
-        // disk I/O, and a request that revokes access must not wait for them.
-        let adds_secrets = !request.set_chap.is_empty()
-            || request.mutual_chap.is_some()
-            || request.set_initiators.iter().any(|entry| !entry.chap.is_empty());
-        let users = if adds_secrets { Some(self.users.lock().await) } else { None };
-        self.inventory.check_own_secrets([(target.as_ref(), &new)], &[])?;
         let mut changed =
             AccessChanged { target: target.as_ref().map(ToString::to_string), notes, ..Default::default() };
-        let (is_restriction, wanted) = (restriction::is_within(&new, &old), new.clone());
+
         let unsaved = target.as_ref().map(|name| self.temporary_luns(name)).unwrap_or_default();
         let mut granted = request.set_initiators.iter().flat_map(|entry| entry.luns.iter().flatten());
-        if let Some(own) = granted.find(|own| unsaved.contains(&own.lun)).filter(|_| self.writes_file(saving))
-        {
+        if let Some(own) = granted.find(|own| unsaved.contains(&own.lun)).filter(|_| self.writes_file(mode)) {
             changed
                 .notes
                 .push(format!("LUN {} is temporary, and so is its grant; `ctl save` saves both", own.lun));
         }
         // Repeat the request on the saved rules, which lack any temporary changes.
-        let edit = |spec: &mut ServeSpec| {
-            let saved =
-                change_in(spec).or_else(|| Some(spec.access(target.as_ref())?.updated(&old, &wanted)));
+        let save = |spec: &mut ServeSpec| {
+            let saved = change_in(spec).or_else(|| Some(spec.access(target.as_ref())?.updated(&old, &new)));
             let Some(mut rules) = saved else { return };
             // In the file, the number of a temporary LUN may stand for another disk.
             if let Some(own) = target.as_ref().and_then(|name| spec.target(name)) {
@@ -198,45 +146,37 @@ impl Manager {
             }
             spec.set_access(target.as_ref(), rules);
         };
-        let Some(name) = target.clone() else {
-            self.saved(saving, is_restriction, &edit, async {
-                self.inventory.set_discovery(new);
-                Ok(())
-            })
-            .await?;
-            return Ok(changed);
+        let serve = |spec: &mut ServeSpec| spec.set_access(target.as_ref(), new.clone());
+        let proposal = Proposal {
+            origin: Origin::Request(&save),
+            force: request.force,
+            renewed: target.as_ref(),
+            sessions,
+            within: request.within,
+            ..Proposal::new(&serve, mode)
         };
-        check_group_logins(&self.inventory, &self.configuration, &Plan::default(), &name, &new)?;
-        if !request.force {
-            self.numbers.check_access(&name, &new).await?;
+        let shared = self.rollout.as_ref().zip(target.as_ref());
+        if shared.is_some()
+            && (request.within.is_some() || request.keep_sessions || mode.temporary == Some(true))
+        {
+            let cause = "`within`, `keep_sessions` and `temporary` cannot be set for a group of gateways";
+            return Err(ApiError::conflict(Code::Unsupported, cause));
         }
-        if let Some(rollout) = &self.rollout {
-            if request.within.is_some() || request.keep_sessions || saving.temporary == Some(true) {
-                return Err(ApiError::conflict(
-                    "`within`, `keep_sessions` and `temporary` cannot be set for a group of gateways",
-                ));
-            }
+        let mut change = self.prepare(lock, proposal).await?;
+        if mode.dry_run {
+            return Ok(Preview { notes: changed.notes, ..change.preview() }.into());
+        }
+        // Every gateway of a group, this one too, applies the rules once they are stored.
+        if let Some((rollout, name)) = shared {
             changed
                 .notes
-                .extend(rollout.share_access(&name, new, request.end_sessions, (under_way, users)).await?);
+                .extend(rollout.share_access(name, new.clone(), request.end_sessions, change).await?);
             let note = "each gateway has ended the sessions that this excludes; they are not counted";
             changed.notes.extend(request.end_sessions.then(|| note.into()));
-            return Ok(changed);
+            return Ok(Outcome::Done(changed));
         }
-        let spec = TargetSpec { access: new, ..self.inventory.target_spec(&name)? };
-        let mut excluded = None;
-        let apply = async { self.set_target(&name, spec, sessions).await.map(|all| excluded = Some(all)) };
-        let saved = self.saved(saving, is_restriction, &edit, apply).await;
-        // A write that hangs must not block the next change, which may be another revocation.
-        drop((users, under_way));
-        let Some(excluded) = excluded else { return saved.map(|()| changed) };
-        if request.keep_sessions {
-            changed.kept = excluded.count();
-            return saved.map(|()| changed);
-        }
-        let ended = all_ended(self.server.end_excluded(excluded, request.within).await);
-        changed.sessions = saved.and(ended)?;
-        Ok(changed)
+        let applied = change.carry_out().await?;
+        Ok(Outcome::Done(AccessChanged { sessions: applied.sessions, kept: applied.kept, ..changed }))
     }
 
     /// Applies `request` to a copy of `old`. Returns the new access rules and any warnings.
@@ -247,7 +187,7 @@ impl Manager {
         request: &ChangeAccess,
     ) -> Result<(AccessRules, Vec<String>), ApiError> {
         let (mut new, mut notes) = (old.clone(), Vec::new());
-        let allow_short = self.configuration.active().allow_short_secrets;
+        let allow_short = self.configuration.running().allow_short_secrets;
         let names_entries = !request.set_initiators.is_empty() || !request.remove_initiators.is_empty();
         if target.is_none()
             && (names_entries || request.others.is_some() || request.one_port_per_name.is_some())
@@ -279,6 +219,7 @@ impl Manager {
             }
         }
         let numbers = target.map(|name| self.lun_numbers(name)).unwrap_or_default();
+        let mut ties = Ties::of(&new);
         for entry in &request.set_initiators {
             let selector = selector(entry.name.as_deref(), &entry.from)?;
             let users =
@@ -290,14 +231,12 @@ impl Manager {
             let entry = Entry { grant: grant(entry, &numbers)?, authentication };
             let dropped = new.entries.remove(&selector).and_then(|old| dropped_restriction(&old, &entry));
             if let Some(what) = dropped.filter(|_| !request.force) {
-                return Err(ApiError::conflict(format!(
-                    "the entry for {selector} would lose its {what}; repeat those options, or use --force"
-                )));
+                return Err(widens(format!("the entry for {selector} would lose its {what}")));
             }
             if !old.entries.contains_key(&selector) {
                 notes.extend(check_related(&new, &selector, &entry, request.force)?);
             }
-            new.insert(selector, entry).map_err(ApiError::conflict)?;
+            new.insert(&mut ties, selector, entry).map_err(ApiError::invalid)?;
         }
         if !request.set_initiators.is_empty() && new.others != Others::Deny {
             notes.push(format!(
@@ -318,9 +257,8 @@ impl Manager {
             && !old.authentication.users().is_empty()
             && !request.force
         {
-            return Err(ApiError::conflict(
-                "without its last CHAP user, logins need no authentication; use --force for that",
-            ));
+            let cause = "without its last CHAP user, logins need no authentication";
+            return Err(ApiError::conflict(Code::AccessWidened, cause).or(Remedy::force("allow that")));
         }
         for (selector, entry) in &new.entries {
             let mut users = entry.authentication.iter().flat_map(Authentication::users);
@@ -328,36 +266,41 @@ impl Manager {
                 notes.push(format!("the entry for {selector} keeps its own secret for {:?}", user.name));
             }
         }
-        let added =
-            new.credentials().filter(|credential| old.credentials().all(|other| other != *credential));
+        let known: HashSet<_> = old.credentials().map(|own| (&own.name, own.secret.bytes())).collect();
+        let added = new.credentials().filter(|own| !known.contains(&(&own.name, own.secret.bytes())));
         notes.extend(added.filter_map(Credential::note));
         Ok((new, notes))
     }
 
     pub(crate) async fn show_login(&self, request: LoginQuery) -> Result<TargetLogin, ApiError> {
         let name = self.inventory.target(request.target.as_deref())?;
-        let login =
-            self.inventory.target_spec(&name)?.login.in_force(&self.configuration.active().settings.offer);
+        let login = self.login_of(&name)?.in_force(&self.configuration.running().settings.offer);
         Ok(TargetLogin { target: Some(name.to_string()), login: login.map_err(ApiError::failed)? })
+    }
+
+    fn login_of(&self, name: &IscsiName) -> Result<LoginKeys, ApiError> {
+        let login = self.configuration.running().target(name).map(|target| target.login.clone());
+        login.ok_or_else(|| ApiError::absent(format!("there is no target {name}")))
     }
 
     /// Changes a target's login keys. Existing sessions keep the values that they negotiated.
     pub(crate) async fn change_login(
         &self,
         request: TargetLogin,
-        saving: &Saving,
-    ) -> Result<TargetLogin, ApiError> {
+        mode: Mode,
+    ) -> Result<Outcome<TargetLogin>, ApiError> {
         let name = self.inventory.target(request.target.as_deref())?;
-        let _under_way = self.changes.begin(vec![Scope::Settings(name.clone())])?;
-        let mut spec = self.inventory.target_spec(&name)?;
-        spec.login = spec.login.changed_by(&request.login).map_err(ApiError::malformed)?;
-        let keys = spec.login.clone();
+        let lock = self.locks.begin(vec![Scope::Settings(name.clone())])?;
+        let keys = self.login_of(&name)?.changed_by(&request.login).map_err(ApiError::malformed)?;
         let edit = |spec: &mut ServeSpec| {
             let Some(own) = spec.target_mut(&name) else { return };
             own.login = own.login.changed_by(&request.login).unwrap_or_else(|_| keys.clone());
         };
-        self.saved(saving, false, &edit, self.set_target(&name, spec, SessionPolicy::Keep)).await?;
-        self.show_login(LoginQuery { target: Some(name.to_string()) }).await
+        let changed = self
+            .change(lock, Proposal { sessions: SessionPolicy::Keep, ..Proposal::new(&edit, mode) })
+            .await?;
+        let shown = self.show_login(LoginQuery { target: Some(name.to_string()) }).await?;
+        Ok(changed.map(|_| shown))
     }
 }
 
@@ -377,13 +320,17 @@ fn check_related(
             .filter(|_| is_namesake || theirs.authentication.is_some() && entry.authentication.is_none());
         let is_untied = is_namesake && selector.from.is_empty();
         if let Some(what) = dropped.or(is_untied.then_some("addresses")).filter(|_| !force) {
-            return Err(ApiError::conflict(format!(
-                "the new entry lacks the {what} of the entry for {other}; repeat those options, or use --force"
-            )));
+            return Err(widens(format!("the new entry lacks the {what} of the entry for {other}")));
         }
         notes.extend(is_namesake.then(|| format!("the entry for {other} stays in force too")));
     }
     Ok(notes)
+}
+
+fn widens(cause: String) -> ApiError {
+    ApiError::conflict(Code::AccessWidened, cause)
+        .advise("repeat those options")
+        .or(Remedy::force("drop them"))
 }
 
 /// Names the first kind of restriction that the entry `old` has and its replacement `new` lacks.
@@ -410,7 +357,7 @@ fn selector(name: Option<&str>, from: &[String]) -> Result<Selector, ApiError> {
 }
 
 /// Builds the `Grant` for an access entry, and validates it against the target's LUN `numbers`.
-fn grant(entry: &Initiator, numbers: &[u16]) -> Result<Grant, ApiError> {
+fn grant(entry: &Initiator, numbers: &BTreeSet<u16>) -> Result<Grant, ApiError> {
     let luns: Option<LunMap> =
         entry.luns.as_ref().map(|all| all.iter().map(|own| (own.number, own.lun)).collect());
     if luns.as_ref().map(LunMap::len) != entry.luns.as_ref().map(Vec::len) {
@@ -421,9 +368,9 @@ fn grant(entry: &Initiator, numbers: &[u16]) -> Result<Grant, ApiError> {
         false => ReadOnly::Luns(entry.read_only_luns.iter().copied().collect()),
     };
     let (grant, exists) = (Grant { luns, read_only }, |number| numbers.contains(&number));
-    grant.check_read_only(exists).map_err(ApiError::conflict)?;
+    grant.check_read_only(exists).map_err(ApiError::invalid)?;
     match grant.map_problems(exists).first() {
-        Some((what, help)) => Err(ApiError::conflict(format!("{what}; {help}"))),
+        Some((what, help)) => Err(ApiError::invalid(what).advise(help)),
         None => Ok(grant),
     }
 }
@@ -460,7 +407,7 @@ fn changed_accounts(
         Some(account) => Some(credential(account, allow_short)?),
         None => old.mutual().filter(|_| !request.remove_mutual_chap).cloned(),
     };
-    Authentication::chap(users, mutual).map_err(ApiError::conflict)
+    Authentication::chap(users, mutual).map_err(ApiError::invalid)
 }
 
 /// The users and the mutual credential, without secrets.

@@ -15,8 +15,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 
 use self::describe::{Candidate, Selection};
-use super::changes::Change;
 use super::inventory::Named;
+use super::locks::Lock;
 use super::model::Nothing;
 use super::refusal::ApiError;
 use super::state::Manager;
@@ -24,7 +24,9 @@ use crate::backend::changed_blocks::Checkpoint;
 use crate::backend::file::{HostEnvironment, bounded};
 use crate::image::Environment as _;
 use crate::lun::capture::{Capture, FrozenDisk, ScratchOptions};
+use crate::refusal::Code;
 use crate::server::{HoldError, LunToCapture};
+use crate::settings::model::ServeSpec;
 use crate::settings::spec::LunAddress;
 use crate::store::snapshots::{Catalog, is_backup};
 use crate::volume::backup::config;
@@ -85,19 +87,19 @@ impl Manager {
 
     /// Waits until no other change involves the LUNs that `find` returns, then begins a `Change` on those
     /// LUNs.
-    async fn wait_for(&self, find: impl Fn() -> Vec<Named>) -> Result<(Vec<Named>, Change<'_>), ApiError> {
+    async fn wait_for(&self, find: impl Fn() -> Vec<Named>) -> Result<(Vec<Named>, Lock<'_>), ApiError> {
         let scopes = |luns: &[Named]| luns.iter().flat_map(Named::touched).collect::<Vec<_>>();
         let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
         loop {
             let wanted = scopes(&find());
-            match self.changes.begin(wanted.clone()) {
+            match self.locks.begin(wanted.clone()) {
                 Ok(change) => {
                     let luns = find();
                     if scopes(&luns) == wanted {
                         return Ok((luns, change));
                     }
                 }
-                Err(busy) => self.changes.wait_out(busy, deadline).await?,
+                Err(busy) => self.locks.wait_out(busy, deadline).await?,
             }
         }
     }
@@ -111,14 +113,14 @@ impl Manager {
     ) -> Vec<Named> {
         let failed = self.inventory.failed_luns().into_iter().filter(|(at, _)| selection.has(at));
         skipped
-            .extend(failed.map(|(at, lun)| left_out(&at, format_args!("it is not served: {}", lun.reason))));
+            .extend(failed.map(|(at, lun)| left_out(&at, format_args!("it is not served: {}", lun.refusal))));
         let (loaded, empty): (Vec<_>, Vec<_>) = units(&selection.luns(&self.inventory))
             .into_iter()
             .partition(|named| self.server.has_medium(&named.target, named.number));
         notes.extend(empty.iter().map(|named| left_out(&named.address(), "it has no medium")));
         let check = |named: Named| match describe::check(&self.inventory, &self.parents, &named) {
             Ok(()) => Ok(named),
-            Err(error) => Err(left_out(&named.address(), error.reason)),
+            Err(error) => Err(left_out(&named.address(), error)),
         };
         let checked = parallel_map(loaded, check).into_iter();
         checked.filter_map(|result| result.map_err(|reason| skipped.push(reason)).ok()).collect()
@@ -144,7 +146,7 @@ impl Manager {
             candidates: candidates.iter().map(|it| it.disk.state_directory.clone()).collect(),
             len_max: request.scratch_size,
         };
-        let capture = self.server.begin_capture(scratch).map_err(ApiError::conflict)?;
+        let capture = self.server.begin_capture(scratch).map_err(ApiError::storage)?;
         let token =
             [random_tag(), random_tag()].into_iter().collect::<Result<_, _>>().map_err(ApiError::failed)?;
         let checkpoint = Checkpoint { token, series: request.series, kept: request.tokens };
@@ -156,16 +158,16 @@ impl Manager {
         let created = HostEnvironment.unix_time();
         if candidates.is_empty() {
             let reasons = skipped.iter().chain(&notes).take(2).map(|reason| format!("\n{reason}"));
-            return Err(ApiError::conflict(format!(
-                "there is no LUN to back up{}",
-                String::from_iter(reasons)
-            )));
+            return Err(ApiError::conflict(
+                Code::NotServed,
+                format!("there is no LUN to back up{}", String::from_iter(reasons)),
+            ));
         }
         notes.extend(describe::notes(&candidates));
-        let spec = self.configuration.current();
+        let spec = ServeSpec::clone(&self.configuration.running());
         let spec = describe::restorable(&self.inventory, spec, &exports, &candidates, &selection)?;
         let config = config::save(&spec)
-            .map_err(|error| ApiError::conflict(format!("the configuration cannot be saved: {error}")))?;
+            .map_err(|error| ApiError::invalid(format!("the configuration cannot be saved: {error}")))?;
         notes.extend(
             spec.web.map(|_| "the backup lacks [web], because the server does not keep its tokens".into()),
         );
@@ -215,7 +217,7 @@ impl Manager {
                     let late = late.iter().rev().map(|index| candidates.remove(*index));
                     skipped.extend(late.map(|it| left_out(&it.named.address(), error)));
                 }
-                Err(error) => return Err(ApiError::conflict(error)),
+                Err(error) => return Err(ApiError::storage(error)),
             }
         };
         // Release the RBD LUNs' own captures at once, since their snapshots take their place.
@@ -228,7 +230,7 @@ impl Manager {
                 Ok(taken) => match rbd::Snapshot::open(taken).await {
                     Ok((disk, snapshot)) => (capture.unchanging(address.to_string(), &disk), Some(snapshot)),
                     Err(error) => {
-                        skipped.push(left_out(&address, error.reason));
+                        skipped.push(left_out(&address, error));
                         continue;
                     }
                 },
@@ -246,7 +248,7 @@ impl Manager {
             format!(
                 "LUN {} keeps a snapshot of an earlier backup until the next one: {}",
                 named.name(),
-                error.reason
+                error
             )
         };
         if named.lun.is_rbd() {

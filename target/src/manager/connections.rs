@@ -1,13 +1,15 @@
-//! Lists and closes the connections of sessions.
+//! Lists connections, and ends connections and sessions.
 
 use lunkeep_common::name::{Cid, Tsih};
 use serde::{Deserialize, Serialize};
 
 use super::model;
 use super::model::Nothing;
+use super::model::{Mode, Outcome, Preview};
 use super::refusal::ApiError;
 use super::state::Manager;
 use crate::server::LoggedOut;
+use crate::server::{SessionSelector, SessionStatus};
 
 /// The connections that are logged in.
 #[derive(Default, Serialize, Deserialize)]
@@ -73,16 +75,73 @@ impl Manager {
     pub(crate) async fn close_connection(
         &self,
         request: CloseConnection,
-    ) -> Result<ConnectionsClosed, ApiError> {
+        mode: Mode,
+    ) -> Result<Outcome<ConnectionsClosed>, ApiError> {
         let CloseConnection { session, connection } = request;
-        match (self.server.close_connections(Tsih(session), connection.map(Cid)).await, connection) {
-            (Some((connections, true)), _) => Ok(ConnectionsClosed { connections }),
-            (Some(_), _) => Err(ApiError::failed("the connection is closed, but its I/O has not completed")),
-            (None, None) => Err(ApiError::absent(format!("there is no session {session}"))),
-            (None, Some(cid)) => {
-                Err(ApiError::absent(format!("there is no connection {cid} of session {session}")))
+        let absent = || match connection {
+            None => ApiError::absent(format!("there is no session {session}")),
+            Some(cid) => ApiError::absent(format!("there is no connection {cid} of session {session}")),
+        };
+        if mode.dry_run {
+            let mut all = self.server.connections().into_iter();
+            if !all.any(|own| own.tsih.0 == session && connection.is_none_or(|cid| cid == own.cid.0)) {
+                return Err(absent());
             }
+            return Ok(self.preview_logouts(|own| own.tsih.0 == session, "connections closed"));
         }
+        match self.server.close_connections(Tsih(session), connection.map(Cid)).await {
+            Some((connections, true)) => Ok(Outcome::Done(ConnectionsClosed { connections })),
+            Some(_) => Err(ApiError::failed("the connection is closed, but its I/O has not completed")),
+            None => Err(absent()),
+        }
+    }
+
+    pub(crate) async fn logout(
+        &self,
+        request: model::Logout,
+        mode: Mode,
+    ) -> Result<Outcome<model::SessionsEnded>, ApiError> {
+        let which = self.inventory.which(request.session, request.target.as_deref())?;
+        if mode.dry_run {
+            let is_meant = |own: &SessionStatus| match &which {
+                SessionSelector::Target(name) => own.target.as_ref().is_some_and(|port| port.name == *name),
+                _ => Some(own.tsih.0) == request.session,
+            };
+            return Ok(self.preview_logouts(is_meant, "sessions logged out"));
+        }
+        all_ended(self.server.request_logout(&which, request.within).await).map(Outcome::Done)
+    }
+
+    pub(crate) async fn drain(
+        &self,
+        request: model::Drain,
+        mode: Mode,
+    ) -> Result<Outcome<model::Drained>, ApiError> {
+        if request.off && request.within.is_some() {
+            return Err(ApiError::malformed("`within` cannot be combined with `off`"));
+        }
+        if mode.dry_run {
+            let change = if request.off { "logins accepted" } else { "logins refused" };
+            return Ok(self.preview_logouts(|_| !request.off, change));
+        }
+        let sessions = if request.off {
+            self.server.end_drain();
+            model::SessionsEnded::default()
+        } else {
+            sessions_ended(self.server.drain(request.within).await)
+        };
+        Ok(Outcome::Done(model::Drained { draining: self.server.is_draining(), sessions }))
+    }
+
+    /// The answer to a dry run of `change`, which ends the sessions that it `is_meant` for.
+    pub(super) fn preview_logouts<T>(
+        &self,
+        is_meant: impl Fn(&SessionStatus) -> bool,
+        change: &str,
+    ) -> Outcome<T> {
+        let mut sessions = self.server.sessions();
+        sessions.retain(is_meant);
+        Preview::of_logouts(&self.inventory, &sessions, change).into()
     }
 }
 

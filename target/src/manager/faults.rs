@@ -16,6 +16,7 @@ use super::refusal::ApiError;
 use super::requests::iscsi_name;
 use super::state::Manager;
 use crate::device::Completion;
+use crate::refusal::Code;
 use crate::server::faults::{Chance, Fault, FaultEffect, FaultOperation, FaultStatus};
 use crate::server::{FaultError, PowerCut};
 use crate::settings::spec::LunAddress;
@@ -29,17 +30,17 @@ const STATUSES: [(&str, Status); 3] = [
 
 impl Manager {
     fn faults_allowed(&self) -> Result<(), ApiError> {
-        if self.configuration.active().faults {
+        if self.configuration.running().faults {
             return Ok(());
         }
-        Err(ApiError::conflict(
-            "fault injection is disabled: start `serve` with --allow-faults, or set `faults = true` in its configuration",
-        ))
+        Err(ApiError::conflict(Code::Unsupported, "fault injection is disabled")
+            .advise("start `serve` with --allow-faults")
+            .advise("set `faults = true` in its configuration"))
     }
 
     pub(crate) async fn faults(&self, _: model::Nothing) -> Result<model::Faults, ApiError> {
         let faults = self.server.faults().iter().map(describe).collect();
-        Ok(model::Faults { allowed: self.configuration.active().faults, faults })
+        Ok(model::Faults { allowed: self.configuration.running().faults, faults })
     }
 
     pub(crate) async fn add_fault(&self, asked: model::AddFault) -> Result<model::Fault, ApiError> {
@@ -65,7 +66,7 @@ impl Manager {
         let number = self.server.add_fault(rule)?;
         let all = self.server.faults();
         let added = all.iter().find(|fault| fault.number == number).map(describe);
-        added.ok_or_else(|| ApiError::conflict("it was removed immediately"))
+        added.ok_or_else(|| ApiError::conflict(Code::Changed, "it was removed immediately"))
     }
 
     /// Removes one fault, or all of them.
@@ -147,7 +148,7 @@ impl From<FaultError> for ApiError {
     fn from(error: FaultError) -> Self {
         match error {
             FaultError::Absent(error) => error.into(),
-            FaultError::TooMany(_) => Self::conflict(error),
+            FaultError::TooMany(_) => Self::conflict(Code::LimitReached, error),
             FaultError::SessionsRemain(_) | FaultError::Persist(_) | FaultError::NoThread => {
                 Self::failed(error)
             }

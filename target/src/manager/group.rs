@@ -17,16 +17,20 @@ use super::gateway::config_store::{refuse_no_targets, require_configured, settin
 use super::gateway::renames;
 use super::gateway::rollout::Rollout;
 use super::gateway::status::{self, DrainGateway, Gateways, MoveLun};
+use super::locks;
+use super::model;
+use super::model::{Mode, Outcome, Preview};
 use super::refusal::ApiError;
-use super::reload::ReloadError;
+use super::reload::{Source, assure_unchanged};
 use super::requests::absolute;
 use super::state::Manager;
-use super::{changes, model};
 use crate::gateway::group::{GroupStore, Head, Report};
 use crate::gateway::{GatewayError, GatewayLun, LunStatus};
+use crate::refusal::{Code, Remedy};
 use crate::server::SessionPolicy;
 use crate::settings::group::{Stored, VERSION_LINE, explicit};
 use crate::settings::model::RULE_KEYS;
+use crate::settings::model::ServeSpec;
 use crate::tasks;
 
 /// Number of one-second retries after failing to apply a configuration version. Later retries are further
@@ -68,7 +72,8 @@ pub(crate) struct ApplyGroup {
     /// Only show what would change.
     #[serde(default)]
     pub(crate) check: bool,
-    /// Allow reusing LUN numbers for different disks, and removing LUNs whose gateways cannot be checked.
+    /// Allow reusing LUN numbers for different disks, cutting off initiators that write through this gateway, and
+    /// removing LUNs whose gateways cannot be checked.
     #[serde(default)]
     pub(crate) force: bool,
 }
@@ -78,16 +83,38 @@ impl Manager {
         Ok(Gateways::of(&self.inventory))
     }
 
-    pub(crate) async fn move_lun(&self, request: MoveLun) -> Result<Gateways, ApiError> {
+    pub(crate) async fn move_lun(&self, request: MoveLun, mode: Mode) -> Result<Outcome<Gateways>, ApiError> {
         let named = self.inventory.named(&request.lun)?;
         if status::group_status(&named.lun).is_none() {
-            return Err(ApiError::conflict(format!("LUN {} is not in a gateway group", named.name())));
+            return Err(ApiError::conflict(
+                Code::Unsupported,
+                format!("LUN {} is not in a gateway group", named.name()),
+            ));
+        }
+        if mode.dry_run {
+            let is_known =
+                |status: LunStatus| status.gateways.iter().any(|gateway| gateway.name == request.gateway);
+            if !status::group_status(&named.lun).is_some_and(is_known) {
+                return Err(ApiError::absent(format!("there is no gateway {}", request.gateway)));
+            }
+            return Ok(Preview::of_disks(
+                &self.inventory,
+                [&named],
+                &format!("moved to {}", request.gateway),
+            )
+            .into());
         }
         let luns = vec![(named.address(), named.lun)];
-        status::change_all(&self.inventory, luns, move |lun| lun.move_to(&request.gateway)).await
+        status::change_all(&self.inventory, luns, move |lun| lun.move_to(&request.gateway))
+            .await
+            .map(Outcome::Done)
     }
 
-    pub(crate) async fn drain_gateway(&self, request: DrainGateway) -> Result<Gateways, ApiError> {
+    pub(crate) async fn drain_gateway(
+        &self,
+        request: DrainGateway,
+        mode: Mode,
+    ) -> Result<Outcome<Gateways>, ApiError> {
         let knows = |status: LunStatus| status.gateways.iter().any(|it| it.name == request.gateway);
         let mut luns = self.inventory.luns();
         luns.retain(|(_, lun)| status::group_status(lun).is_some_and(knows));
@@ -100,12 +127,17 @@ impl Manager {
         if luns.is_empty() && group.is_none() {
             return Err(ApiError::absent(format!("there is no gateway {gateway}")));
         }
+        if mode.dry_run {
+            let named: Vec<_> = luns.iter().filter_map(|(lun, _)| self.inventory.at(lun).ok()).collect();
+            let effect = if off { format!("allowed on {gateway}") } else { format!("kept off {gateway}") };
+            return Ok(Preview::of_disks(&self.inventory, &named, &effect).into());
+        }
         let name = gateway.clone();
         let left = status::change_all(&self.inventory, luns, move |lun| lun.drain(&name, !off)).await?;
         if let Some(store) = group.filter(|_| !off && left.gateways.iter().all(|it| it.name != gateway)) {
             store.call(move |store| store.remove_report(&gateway)).await?;
         }
-        Ok(left)
+        Ok(Outcome::Done(left))
     }
 
     /// Applies each new version of the group's configuration.
@@ -124,12 +156,12 @@ impl Manager {
             let is_damaged =
                 group.call(|store| Ok(matches!(store.read_without_secrets(), Err(GatewayError::Refused(_)))));
             if id != report.id || report.error.is_some() || is_damaged.await.unwrap_or(false) {
-                let result = changes::make(self.apply_revision(rollout)).await;
+                let result = locks::make(self.apply_revision(rollout)).await;
                 let failures = if report.tried == version { report.failures.saturating_add(1) } else { 1 };
                 *group.report.lock() = match result {
                     Ok(applied) => Report::of_applied(applied),
                     Err(error) => {
-                        let reason = error.cause().reason.replace('\n', " ");
+                        let reason = error.to_string().replace('\n', "; ");
                         if report.error.as_ref() != Some(&reason) {
                             tracing::error!(version, %reason, "the group's configuration was not fully applied");
                         }
@@ -144,9 +176,9 @@ impl Manager {
         }
     }
 
-    async fn apply_revision(self: &Arc<Self>, rollout: &Rollout) -> Result<Head, ReloadError> {
+    async fn apply_revision(self: &Arc<Self>, rollout: &Rollout) -> Result<Head, ApiError> {
         let group = &rollout.store;
-        let mut active = self.configuration.current();
+        let mut active = ServeSpec::clone(&self.configuration.saved());
         let (revision, unreadable) = match group.call(GroupStore::read).await {
             Ok(revision) => (revision, None),
             Err(refusal) => (group.call(GroupStore::read_without_secrets).await?, Some(refusal)),
@@ -156,14 +188,19 @@ impl Manager {
             None => stored_of(&revision)?,
             Some(_) => Stored::of(&active)
                 .and_then(|own| own.with_text(&revision.text))
-                .map_err(ApiError::conflict)?,
+                .map_err(ApiError::invalid)?,
         };
         let new = settings_of(&stored, revision.version, active.clone())?;
         renames::follow(&self.inventory, &mut active, &new).await?;
         // Apply the access rules and removals first. `force` allows LUN numbers to be reused. That is safe
         // here, because an initiator must rescan a shared LUN whose number leads to another disk.
         let restricted = active.without_additions(new.clone());
-        self.try_reload(Some(&restricted), model::Reload { check: false, force: true }).await?;
+        self.reload_from(
+            Source::Group(&restricted),
+            model::Reload { check: false, force: true },
+            Mode::default(),
+        )
+        .await?;
         let applied = group.report.lock().applied;
         for name in restricted.targets.iter().filter_map(|target| target.name.as_ref()) {
             let is_asked =
@@ -180,7 +217,12 @@ impl Manager {
         }
         self.refuse_abandoned_writes()?;
         unreadable.map_or(Ok(()), Err)?;
-        self.try_reload(Some(&new), model::Reload { check: false, force: revision.force }).await?;
+        self.reload_from(
+            Source::Group(&new),
+            model::Reload { check: false, force: revision.force },
+            Mode::default(),
+        )
+        .await?;
         if new.ceph.has_changed {
             // Allow only this group's gateways to serve the LUNs. The gateway that changed the configuration
             // has done so only for the LUNs that it had open.
@@ -215,35 +257,46 @@ impl Manager {
     pub(crate) async fn apply_group(
         self: Arc<Self>,
         request: ApplyGroup,
-    ) -> Result<model::Reloaded, ApiError> {
+        mode: Mode,
+    ) -> Result<Outcome<model::Reloaded>, ApiError> {
         let rollout = self.own_group()?;
         let ApplyGroup { file, check, force } = request;
         absolute(&file)?;
         let current = rollout.store.call(GroupStore::read).await?;
-        let (active, stored) = (self.configuration.current(), stored_of(&current)?);
+        let active = ServeSpec::clone(&self.configuration.saved());
+        let stored = stored_of(&current)?;
         if !file.is_file() {
-            return Err(ApiError::conflict(format!(
+            return Err(ApiError::invalid(format!(
                 "{} is not a regular file that the server can read",
                 file.display()
             )));
         }
-        let loaded = stored.load(&file, active.allow_short_secrets).map_err(ApiError::conflict)?;
+        let loaded = stored
+            .load(&file, active.allow_short_secrets)
+            .map_err(|error| ApiError::conflict(Code::InvalidFile, error))?;
         if let Some(other) = loaded.ceph.group.as_ref().filter(|_| loaded.ceph.group != active.ceph.group) {
-            return Err(ApiError::conflict(format!("{} is for another group, {other}", file.display())));
+            return Err(ApiError::invalid(format!("{} is for another group, {other}", file.display())));
         }
         if let Some(base) = base_version(&file).filter(|base| *base != current.version) {
-            return Err(ApiError::conflict(format!(
-                "{} was made from version {base}, but the group has version {}; repeat the edit on `ctl group show`",
+            let cause = format!(
+                "{} was made from version {base}, but the group has version {}",
                 file.display(),
                 current.version
-            )));
+            );
+            return Err(ApiError::conflict(Code::GroupOutdated, cause)
+                .or(Remedy::control("repeat the edit on the latest", &["group", "show"])));
         }
-        refuse_no_targets(&file, &loaded, force || active.targets.is_empty()).map_err(ApiError::conflict)?;
+        refuse_no_targets(&file, &loaded, force || active.targets.is_empty()).map_err(ApiError::invalid)?;
         let new = active.with_shared(&loaded);
-        new.check_rbd().map_err(ApiError::conflict)?;
-        new.check_rules(RULE_KEYS).map_err(ApiError::conflict)?;
-        let shared = Stored::of(&new).map_err(ApiError::conflict)?;
-        let mut report = self.try_reload(Some(&new), model::Reload { check: true, force }).await?;
+        new.check_rbd().map_err(ApiError::invalid)?;
+        new.check_rules(RULE_KEYS).map_err(ApiError::invalid)?;
+        let shared = Stored::of(&new).map_err(ApiError::invalid)?;
+        let checked =
+            self.reload_from(Source::ForGroup(&new), model::Reload { check: true, force }, mode).await;
+        let mut report = match checked.map_err(assure_unchanged)? {
+            Outcome::Done(report) => report,
+            preview @ Outcome::DryRun(_) => return Ok(preview),
+        };
         report.notes = loaded.notes;
         if !check {
             let version = if shared == stored && force == current.force {
@@ -255,7 +308,7 @@ impl Manager {
             report.notes.extend(rollout.await_gateways(version, force).await?);
             report.done = true;
         }
-        Ok(report)
+        Ok(Outcome::Done(report))
     }
 }
 

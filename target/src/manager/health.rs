@@ -9,6 +9,7 @@ use super::state::Manager;
 use crate::backend::file::ParentFolders;
 
 use crate::lun::health::{Block, Health, Io, Report, State};
+use crate::refusal::{Code, Refusal};
 use crate::store::audit::timestamp;
 use crate::volume::change::names::check_unmodified;
 use crate::volume::change::online;
@@ -44,7 +45,10 @@ impl Manager {
                 true => format!("a LUN is {}", worst.label()),
                 false => "the group's configuration is not fully applied; see `ctl group show`".into(),
             };
-            return Err(ApiError { status: StatusCode::SERVICE_UNAVAILABLE, reason });
+            return Err(ApiError::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                Refusal::new(Code::Unhealthy, reason),
+            ));
         }
         let status = match (self.server.is_draining(), is_degraded) {
             (true, _) => "draining",

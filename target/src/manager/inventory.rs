@@ -8,37 +8,42 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use hyper::StatusCode;
 use lunkeep_common::name::{IscsiName, Tsih};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::changes::Scope;
+use super::locks::Scope;
 
 use crate::settings::paths::is_remote;
 use crate::store::Naa;
 use crate::store::claims::ImageId;
 
+use super::configuration::Configuration;
 use super::model;
 use super::refusal::ApiError;
 use super::requests::{iscsi_name, parsed};
+use crate::device::DeviceType;
 use crate::image::Disk as _;
 use crate::lun::health::{Block, Health};
-use crate::server::config::IoLimits;
+use crate::refusal::{Code, Refusal, Remedy};
 use crate::server::{ServerHandle, SessionSelector};
 use crate::settings::access::AccessRules;
-use crate::settings::io::LunIo;
 use crate::settings::lun::LunSettings;
-use crate::settings::model::{ServeSpec, TargetSpec};
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::{FailedLun, FailedLuns, PreparedLun, PreparedTarget};
-use crate::volume::open::rbd::Logins;
-use crate::volume::open::server_config::authentication;
+
+/// The folder in `tgtd`'s state directory whose files stand in for the media of drives that were made empty.
+pub(crate) const EMPTY_DRIVES: &str = "empty";
+
+/// The LUNs of a target, by number. Targets that export the same unit hold the same `Arc`.
+pub(crate) type OpenLuns = BTreeMap<u16, Arc<PreparedLun>>;
 
 /// What `server` serves.
 #[derive(Debug)]
 pub(crate) struct Inventory {
     pub(super) server: ServerHandle,
-    targets: Mutex<BTreeMap<IscsiName, PreparedTarget>>,
-    discovery: Mutex<AccessRules>,
+    configuration: Arc<Configuration>,
+    targets: Mutex<BTreeMap<IscsiName, OpenLuns>>,
     failed: Mutex<FailedLuns>,
 }
 
@@ -69,6 +74,11 @@ impl Named {
         Scope::Unit(self.lun.naa, self.address())
     }
 
+    /// Names this LUN in the commands that `error` suggests.
+    pub(crate) fn refused(&self, error: impl Into<ApiError>) -> ApiError {
+        error.into().for_lun(&self.name())
+    }
+
     pub(crate) fn changed(&self) -> model::LunChanged {
         let path = self.lun.image().spec.path.clone();
         model::LunChanged { lun: self.name(), path, size: self.lun.disk.geometry().size }
@@ -76,15 +86,21 @@ impl Named {
 }
 
 fn not_served(failed: &FailedLun, address: &LunAddress) -> ApiError {
-    ApiError::conflict(format!("LUN {address} is not served: {}. `lun reopen` tries again", failed.reason))
+    ApiError::conflict(Code::NotServed, format!("LUN {address} is not served: {}", failed.refusal.cause))
+        .or(Remedy::control("try again", &["lun", "reopen", &address.to_string()]))
+}
+
+fn ambiguous(cause: String) -> ApiError {
+    ApiError::new(StatusCode::BAD_REQUEST, Refusal::new(Code::Ambiguous, cause))
 }
 
 /// The disks of a target, by LUN number.
-pub(crate) type Disks = BTreeMap<u16, DiskId>;
+pub(crate) type Disks = BTreeMap<u16, DiskFacts>;
 
-/// Identifies a disk, to detect that a LUN number is reused for a different disk.
+/// What is known of a disk, which may not be open or even exist yet. It predicts whether a LUN number would get
+/// another disk, and names that disk.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct DiskId {
+pub(crate) struct DiskFacts {
     pub(super) path: PathBuf,
     /// `None` for an image that has no identity yet, or whose identity was not read.
     pub(super) naa: Option<Naa>,
@@ -98,10 +114,12 @@ pub(crate) struct DiskId {
     /// Another process has overwritten a file of the disk, so opening it again gives another disk.
     pub(super) is_overwritten: bool,
     pub(super) is_read_only: bool,
+    pub(super) is_removable: bool,
 }
 
-impl DiskId {
+impl DiskFacts {
     pub(super) fn of(lun: &PreparedLun) -> Self {
+        let properties = lun.properties();
         let image = lun.image();
         let file = image.file.as_ref().filter(|_| image.spec.path == *lun.path).and_then(|file| file.id());
         Self {
@@ -113,6 +131,7 @@ impl DiskId {
             block: (file.is_some() || is_remote(&lun.path)).then(|| lun.logical_block()),
             is_overwritten: false,
             is_read_only: image.spec.read_only,
+            is_removable: properties.removable || properties.device_type == DeviceType::Cd,
         }
     }
 
@@ -122,6 +141,14 @@ impl DiskId {
             return self.path == other.path;
         }
         self.naa == other.naa && self.may_share_file(other) && self.has_blocks_of(other)
+    }
+
+    /// Whether both are known to show the same file, in the same blocks.
+    pub(super) fn has_content_of(&self, other: &Self) -> bool {
+        self.file.is_some()
+            && self.file == other.file
+            && self.may_share_file(other)
+            && self.has_blocks_of(other)
     }
 
     pub(super) fn has_blocks_of(&self, other: &Self) -> bool {
@@ -140,13 +167,16 @@ impl DiskId {
 }
 
 impl Inventory {
-    pub(super) fn new(server: ServerHandle, targets: Vec<PreparedTarget>, spec: &ServeSpec) -> Self {
-        let targets = targets.into_iter().map(|target| (target.name.clone(), target));
-        let discovery = Mutex::new(spec.discovery_access());
-        Self { server, targets: Mutex::new(targets.collect()), discovery, failed: Mutex::default() }
+    pub(super) fn new(
+        server: ServerHandle,
+        targets: Vec<PreparedTarget>,
+        configuration: Arc<Configuration>,
+    ) -> Self {
+        let targets = targets.into_iter().map(|target| (target.name, target.luns));
+        Self { server, configuration, targets: Mutex::new(targets.collect()), failed: Mutex::default() }
     }
 
-    pub(crate) fn targets(&self) -> MutexGuard<'_, BTreeMap<IscsiName, PreparedTarget>> {
+    pub(crate) fn targets(&self) -> MutexGuard<'_, BTreeMap<IscsiName, OpenLuns>> {
         self.targets.lock()
     }
 
@@ -158,20 +188,11 @@ impl Inventory {
         self.targets().contains_key(name)
     }
 
-    fn with_target<T>(
-        &self,
-        name: &IscsiName,
-        read: impl FnOnce(&PreparedTarget) -> T,
-    ) -> Result<T, ApiError> {
+    fn with_target<T>(&self, name: &IscsiName, read: impl FnOnce(&OpenLuns) -> T) -> Result<T, ApiError> {
         self.targets()
             .get(name)
             .map(read)
             .ok_or_else(|| ApiError::absent(format!("there is no target {name}")))
-    }
-
-    /// The access rules for discovery sessions.
-    pub(super) fn discovery(&self) -> MutexGuard<'_, AccessRules> {
-        self.discovery.lock()
     }
 
     /// The configured LUNs that could not be opened. Their LUN numbers stay reserved.
@@ -211,9 +232,9 @@ impl Inventory {
         });
         if names.len() > 1 {
             let names = Vec::from_iter(names.iter().map(IscsiName::as_str)).join(", ");
-            return Err(ApiError::malformed(format!(
-                "{end} fits several targets: {names}. Give more of the name"
-            )));
+            return Err(
+                ambiguous(format!("{end} fits several targets: {names}")).advise("give more of the name")
+            );
         }
         Ok(names.pop().unwrap_or(end))
     }
@@ -223,12 +244,14 @@ impl Inventory {
         if let Some(name) = name.map(|name| self.full_name(name)).transpose()? {
             return self.with_target(&name, |_| ()).map(|()| name);
         }
-        let reason = match Vec::from_iter(self.targets().keys()).as_slice() {
-            [only] => return Ok((*only).clone()),
-            [] => "no target is served; add one with `ctl target add`".into(),
-            all => format!("{} targets are served: specify one, as TARGET/NUMBER or by name", all.len()),
-        };
-        Err(ApiError::malformed(reason))
+        let targets = self.targets();
+        match targets.keys().next() {
+            Some(only) if targets.len() == 1 => Ok(only.clone()),
+            Some(_) => Err(ambiguous(format!("{} targets are served", targets.len()))
+                .advise("specify one, as TARGET/NUMBER or by name")),
+            None => Err(ApiError::malformed("no target is served")
+                .or(Remedy::control("add one", &["target", "add", "NAME"]))),
+        }
     }
 
     /// Parses the name of a LUN, which need not exist.
@@ -248,7 +271,7 @@ impl Inventory {
 
     pub(super) fn at(&self, address: &LunAddress) -> Result<Named, ApiError> {
         let LunAddress { target, number } = address.clone();
-        let lun = self.with_target(&target, |own| own.luns.get(&number).cloned())?;
+        let lun = self.with_target(&target, |luns| luns.get(&number).cloned())?;
         let lun = lun.ok_or_else(|| match self.failed().get(address) {
             Some(failed) => not_served(failed, address),
             None => ApiError::absent(format!("target {target} has no LUN {number}")),
@@ -263,22 +286,31 @@ impl Inventory {
         if Arc::ptr_eq(&now.lun, &before.lun) {
             return Ok(now);
         }
-        Err(ApiError::conflict(format!("another LUN was just added as {}; nothing was changed", now.name())))
+        Err(ApiError::conflict(
+            Code::Changed,
+            format!("another LUN was just added as {}; nothing was changed", now.name()),
+        ))
     }
 
     /// The LUNs of all served targets, each with its address.
     pub(crate) fn luns(&self) -> Vec<(LunAddress, Arc<PreparedLun>)> {
         let targets = self.targets();
-        let all = targets.values().flat_map(|target| {
-            let at = |number: &u16| LunAddress { target: target.name.clone(), number: *number };
-            target.luns.iter().map(move |(number, lun)| (at(number), lun.clone()))
+        let all = targets.iter().flat_map(|(target, luns)| {
+            luns.iter().map(|(&number, lun)| (LunAddress { target: target.clone(), number }, lun.clone()))
         });
         all.collect()
     }
 
     /// The LUNs of `target`; none if it is not served.
-    pub(super) fn luns_of(&self, target: &IscsiName) -> BTreeMap<u16, Arc<PreparedLun>> {
-        self.with_target(target, |own| own.luns.clone()).unwrap_or_default()
+    pub(super) fn luns_of(&self, target: &IscsiName) -> OpenLuns {
+        self.with_target(target, OpenLuns::clone).unwrap_or_default()
+    }
+
+    pub(super) fn named_in(&self, target: &IscsiName) -> Vec<Named> {
+        self.luns_of(target)
+            .into_iter()
+            .map(|(number, lun)| Named { target: target.clone(), number, lun })
+            .collect()
     }
 
     pub(super) fn named_where(&self, wanted: impl Fn(&LunAddress) -> bool) -> Vec<Named> {
@@ -316,24 +348,15 @@ impl Inventory {
         let describe = |(number, lun): (u16, Arc<PreparedLun>)| {
             let finding = self.server.health(target, number).map(|health| health.finding());
             let is_overwritten = finding.is_some_and(|it| it.overwritten && it.block == Block::Everything);
-            (number, DiskId { is_overwritten, ..DiskId::of(&lun) })
+            (number, DiskFacts { is_overwritten, ..DiskFacts::of(&lun) })
         };
         self.luns_of(target).into_iter().map(describe).collect()
     }
 
     /// The `Scope`s that removing a target affects: the target and each of its logical units.
     pub(super) fn touched(&self, target: &IscsiName) -> Vec<Scope> {
-        let luns = self.named_where(|at| at.target == *target);
+        let luns = self.named_in(target);
         [Scope::Target(target.clone())].into_iter().chain(luns.iter().map(Named::unit)).collect()
-    }
-
-    /// The object to lock against concurrent requests while adding the LUN `new`: either its image file or
-    /// the logical unit that `same_as` names.
-    pub(super) fn source(&self, new: &model::NewLun) -> Option<Scope> {
-        match (&new.path, &new.same_as) {
-            (Some(path), _) => Some(Scope::image(path)),
-            (None, origin) => Some(self.named(origin.as_deref()?).ok()?.unit()),
-        }
     }
 
     /// Selects an existing session or target. Exactly one of the two must be given.
@@ -354,77 +377,35 @@ impl Inventory {
         }
     }
 
-    /// A target's current settings, without its LUNs.
-    pub(super) fn target_spec(&self, name: &IscsiName) -> Result<TargetSpec, ApiError> {
-        self.with_target(name, PreparedTarget::spec)
-    }
-
-    /// Sets the discovery rules and the targets of `spec` to those in force, without any LUNs.
-    pub(super) fn copy_settings(&self, spec: &mut ServeSpec) {
-        spec.set_access(None, self.discovery().clone());
-        spec.targets = self.targets().values().map(PreparedTarget::spec).collect();
-    }
-
-    /// The login restrictions of a served target.
-    pub(super) fn logins(&self, target: &IscsiName) -> Result<Logins, ApiError> {
-        self.with_target(target, |own| Logins::new(&own.access))
-    }
-
     /// The access rules of `target`, or of discovery sessions if `target` is `None`.
     pub(super) fn access(&self, target: Option<&IscsiName>) -> Result<AccessRules, ApiError> {
-        target.map_or_else(|| Ok(self.discovery().clone()), |name| Ok(self.target_spec(name)?.access))
+        let absent =
+            || ApiError::absent(format!("there is no target {}", target.map_or("", IscsiName::as_str)));
+        self.configuration.running().access(target).ok_or_else(absent)
     }
 
-    pub(super) fn set_discovery(&self, access: AccessRules) {
-        let mut own = self.discovery();
-        self.server.set_discovery_sources(access.sources.clone());
-        self.server.set_discovery_authentication(authentication(&access.authentication));
-        *own = access;
+    /// The entry with which the image of `named` is served.
+    pub(super) fn settings_of(&self, named: &Named) -> Result<LunSettings, ApiError> {
+        let settings = self.configuration.running().image(&named.address()).cloned();
+        settings.ok_or_else(|| ApiError::absent(format!("there is no LUN {}", named.name())))
     }
 
-    /// Checks that no mutual CHAP secret would equal a user's secret once the `new` rules are in force and the
-    /// targets in `gone` are removed. Rules without a target are those of discovery.
-    pub(crate) fn check_own_secrets<'a>(
-        &self,
-        new: impl IntoIterator<Item = (Option<&'a IscsiName>, &'a AccessRules)>,
-        gone: &[IscsiName],
-    ) -> Result<(), ApiError> {
-        let discovery = self.discovery().clone();
-        let targets = self.targets();
-        let stay = targets.iter().filter(|(name, _)| !gone.contains(name));
-        let mut rules: BTreeMap<_, _> = stay.map(|(name, target)| (Some(name), &target.access)).collect();
-        rules.insert(None, &discovery);
-        for (name, access) in new {
-            rules.insert(name, access);
+    /// All LUNs that export the disk of `named`, including itself.
+    pub(super) fn exports_of(&self, named: &Named) -> Vec<LunAddress> {
+        let mut exports = Vec::new();
+        for (target, luns) in self.targets().iter() {
+            for (&number, _) in luns.iter().filter(|(_, lun)| Arc::ptr_eq(lun, &named.lun)) {
+                exports.push(LunAddress { target: target.clone(), number });
+            }
         }
-        let all = || rules.values().flat_map(|access| access.authentications());
-        all().try_for_each(|one| one.check_own_secret(all())).map_err(ApiError::conflict)
-    }
-
-    /// Returns `settings` with the LUN's current IOPS and bandwidth limits.
-    pub(super) fn with_limits(
-        &self,
-        lun: &LunAddress,
-        settings: LunSettings,
-    ) -> Result<LunSettings, ApiError> {
-        let limits = self.server.io_status(&lun.target, lun.number)?.limits;
-        Ok(LunSettings { iops: limits.iops, bandwidth: limits.bandwidth, ..settings })
-    }
-
-    /// Sets the I/O limits of a newly added LUN. A `same_as` LUN has no settings of its own, and keeps the
-    /// original LUN's limits.
-    pub(crate) fn limit_new(&self, target: &IscsiName, number: u16, io: LunIo) -> Result<(), ApiError> {
-        if io.limits != IoLimits::default() {
-            self.server.set_io_limits(target, number, io.limits)?;
-        }
-        Ok(())
+        exports
     }
 
     /// Removes a target from the inventory, and returns its LUNs with the given numbers.
     pub(super) fn take_out(&self, name: &IscsiName, numbers: &[u16]) -> Vec<Arc<PreparedLun>> {
         self.failed().retain(|lun, _| lun.target != *name);
         let taken = self.targets().remove(name);
-        let luns = taken.into_iter().flat_map(|target| target.luns);
+        let luns = taken.into_iter().flatten();
         luns.filter(|(number, _)| numbers.contains(number)).map(|(_, lun)| lun).collect()
     }
 }

@@ -13,6 +13,7 @@ use super::refusal::ApiError;
 use crate::backend::ExchangeError;
 use crate::backend::file::ParentFolders;
 use crate::gateway::GatewayLun;
+use crate::refusal::Code;
 use crate::server::Remaining;
 use crate::settings::paths::real_name;
 use crate::tasks;
@@ -60,10 +61,13 @@ impl Leaving {
         if luns.iter().all(|lun| *lun.path != path && lun.image().spec.path != path) {
             return Ok(());
         }
-        Err(ApiError::conflict(format!(
-            "{} is not closed yet: its I/O has not completed, or its storage does not respond. The log reports when it is closed",
-            path.display()
-        )))
+        Err(ApiError::conflict(
+            Code::NoResponse,
+            format!(
+                "{} is not closed yet: its I/O has not completed, or its storage does not respond. The log reports when it is closed",
+                path.display()
+            ),
+        ))
     }
 
     /// Closes the LUN's image and unlocks its state directory in the background, once `remaining` has
@@ -150,16 +154,19 @@ mod tests {
     use crate::backend::file::ParentFolders;
     use crate::settings::lun::LunSettings;
     use crate::store::StateLocation;
-    use crate::volume::open::PendingLun;
+    use crate::volume::open::Opener;
+    use crate::volume::open::duplicates::Seen;
 
     #[test]
     fn image_of_removed_lun_closes_after_pending_io_completes() {
         let folder = tempfile::tempdir().unwrap();
         let spec: LunSettings = format!("{}/a.raw,size=1M", folder.path().display()).parse().unwrap();
         let parents = ParentFolders::new(&[]).unwrap();
-        let open =
-            PendingLun::open_image(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]).unwrap();
-        let lun = open.lun().clone();
+        let open = || {
+            let mut opener = Opener::new(&StateLocation::BesideImage, &parents, Seen::of(Vec::new()));
+            opener.open_all(&[("LUN 0".into(), &spec)], &mut |_, error| Err(error)).unwrap().remove(0).1
+        };
+        let lun = open().lun().clone();
         let (begun, has_begun) = mpsc::channel();
         let (may_end, ends) = mpsc::channel::<()>();
         let held = lun.clone();
@@ -182,7 +189,7 @@ mod tests {
         assert!(lun.image().file.is_none());
         leaving.refuse(&spec.path).unwrap();
         // The image can be reopened even though a reference to the old LUN still exists.
-        PendingLun::open_image(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]).unwrap();
+        open();
         operation.join().unwrap().unwrap();
     }
 }

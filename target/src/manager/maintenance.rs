@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
+use std::sync::mpsc;
 use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 
@@ -14,6 +15,7 @@ use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
 use crate::image::Disk;
 use crate::lun::health::{Health, Io};
+use crate::refusal::Explain as _;
 use crate::server::ChangeError;
 use crate::settings::spec::LunAddress;
 use crate::tasks;
@@ -55,10 +57,13 @@ impl Maintenance {
         let (lun, parents, busy) = (named.lun.clone(), self.parents.clone(), self.busy.clone());
         let health = self.inventory.health_of(named)?;
         let (server, LunAddress { target, number }) = (self.inventory.server.clone(), named.address());
+        // The server returns only the text of an error.
+        let (sender, refusals) = mpsc::channel();
         let work = move |_: &dyn Disk| {
             let file = || lun.image().file.as_ref().map(Arc::downgrade).unwrap_or_default();
             let before = file();
-            busy.during(&lun, || work(&lun, &parents))?;
+            busy.during(&lun, || work(&lun, &parents))
+                .inspect_err(|error| _ = sender.send(error.explain()))?;
             if !before.ptr_eq(&file()) {
                 server.reopened(&target, number);
                 claims::bind_content(&lun);
@@ -74,7 +79,13 @@ impl Maintenance {
             probe(named.lun.clone(), health);
         }
         self.monitor.wake();
-        Ok(changed?)
+        match refusals.try_recv() {
+            Ok(refusal) => {
+                let subject = format!("target {}, LUN {}", named.target, named.number);
+                Err(named.refused(refusal.about(subject)).after_start())
+            }
+            Err(_) => Ok(changed?),
+        }
     }
 }
 

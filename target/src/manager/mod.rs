@@ -1,56 +1,38 @@
 //! The running server's targets and LUNs, and the requests that inspect and change them.
 //!
-//! Start at [`state`], which says who owns which state. The other modules are those owners, or add a group of
-//! request handlers to the `Manager`. [`model`] defines the request and response types. A handler that
-//! changes the configuration does so through [`save`]; `temporary` finds the changes that were not saved.
+//! To follow a request, start at its handler in [`luns`], [`targets`], [`access`], [`snapshots`] or [`reload`]. A
+//! handler says what the configuration should become, and [`change`] does the rest. [`state`] says who owns which
+//! state, [`status`] answers the requests that only read, and [`model`] has the JSON types.
 
 pub(crate) mod access;
-mod actions;
-pub(crate) mod additions;
 pub(crate) mod backup;
-pub(crate) mod changes;
+mod change;
 mod claims;
-pub(crate) mod clones;
 pub(crate) mod configuration;
 pub(crate) mod connections;
-pub(crate) mod convert;
-mod convertible;
-pub(crate) mod delete;
-
 mod faults;
+mod file_system;
 pub(crate) mod gateway;
 pub(crate) mod group;
 pub(crate) mod health;
 pub(crate) mod inventory;
-pub(crate) mod io;
 mod leaving;
-pub(crate) mod listing;
-pub(crate) mod lost_writes;
-mod luns;
+pub(crate) mod locks;
+pub(crate) mod luns;
 mod maintenance;
-mod media;
 pub(crate) mod model;
 mod monitor;
 mod numbers;
-mod open;
-mod portals;
-mod problems;
+mod preview;
 pub(crate) mod refusal;
 mod reload;
-pub(crate) mod relocate;
-mod reopen;
 mod requests;
-pub(crate) mod restore;
 pub(crate) mod save;
 mod shutdown;
 pub(crate) mod snapshots;
 pub(crate) mod state;
+pub(crate) mod status;
 pub(crate) mod stop;
-pub(crate) mod targets;
-mod temporary;
+mod targets;
 pub(crate) mod trace;
-
-mod update;
 pub(crate) mod users;
-pub(crate) mod users_query;
-mod views;

@@ -15,11 +15,11 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-pub(super) use self::file::is_local;
 use self::file::{Role, Watch, Writer};
 use self::volume::Volumes;
-use super::changes;
+use super::locks;
 use super::model::ForceLun;
+use super::model::Mode;
 use super::state::Manager;
 use crate::backend::nbd::NbdBackend;
 use crate::image::{Disk as _, DiskFormat, Format};
@@ -133,9 +133,11 @@ impl Manager {
         }
         watched.restarted = Some(Instant::now());
         let (manager, lun) = (self.clone(), address.to_string());
-        tasks::spawn(changes::make(async move {
-            if let Err(refusal) = manager.reopen_lun(ForceLun { lun: lun.clone(), force: false }).await {
-                tracing::error!(%lun, "cannot restart QEMU: {}", refusal.reason);
+        tasks::spawn(locks::make(async move {
+            if let Err(refusal) =
+                manager.reopen_lun(ForceLun { lun: lun.clone(), force: false }, Mode::default()).await
+            {
+                tracing::error!(%lun, "cannot restart QEMU: {refusal}");
             }
         }));
     }
@@ -277,7 +279,7 @@ fn server_finding(backend: &NbdBackend) -> Finding {
         };
     }
     let loss = if backend.is_intact() { "" } else { ", and unflushed writes may be lost" };
-    let reason = format!("{failure}{loss}; `ctl lun reopen` resumes the LUN");
+    let reason = format!("{failure}{loss}; reopening the LUN resumes it");
     Finding { state: State::Failed, reason, ..Finding::default() }
 }
 

@@ -7,22 +7,22 @@
 //! The rule is [`Predecessor::allows`]. Predecessors come from two stores: this server's sessions, and the
 //! [`History`] that gateways keep in Ceph.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use lunkeep_common::name::IscsiName;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::configuration::Configuration;
 use super::gateway::config_store::call_ceph;
 use super::gateway::history::History;
-use super::inventory::{DiskId, Disks, Inventory};
+use super::inventory::{DiskFacts, Disks, Inventory};
 use super::refusal::ApiError;
 use crate::image::Access as Mode;
 use crate::settings::access::AccessRules;
 use crate::settings::lun::LunSettings;
-use crate::settings::model::{ServeSpec, TargetSpec};
+use crate::settings::model::ServeSpec;
 use crate::settings::paths::{is_rbd, is_remote, real_name};
 use crate::settings::plan::Plan;
 use crate::settings::spec::LunAddress;
@@ -30,7 +30,9 @@ use crate::store::claims::ImageId;
 use crate::store::{LunFolder, Naa};
 use crate::tasks;
 
+use crate::device::DeviceType;
 use crate::gateway::history::Binding;
+use crate::refusal::Code;
 use crate::volume::open::{nbd, rbd};
 
 fn file_at(path: &Path) -> Option<ImageId> {
@@ -43,8 +45,8 @@ enum Predecessor {
     Session {
         initiator: IscsiName,
         number: u16,
-        disk: DiskId,
-        present: Option<DiskId>,
+        disk: DiskFacts,
+        present: Option<DiskFacts>,
     },
     Gateways(Binding),
 }
@@ -54,17 +56,23 @@ type Predecessors = Vec<(u16, Predecessor)>;
 
 impl Predecessor {
     /// Whether the number may lead to `new`.
-    fn allows(&self, new: &DiskId) -> bool {
+    fn allows(&self, new: &DiskFacts) -> bool {
         match self {
-            // No stray write can harm a read-only disk, but other blocks would be misread.
-            Self::Session { disk, .. } if new.is_read_only && disk.has_blocks_of(new) => true,
+            // Hosts expect a drive's medium to change, and no stray write can harm a read-only one.
+            Self::Session { disk, .. }
+                if disk.is_removable && new.is_removable && new.is_read_only && disk.has_blocks_of(new) =>
+            {
+                true
+            }
+            // The LUNs that share a read-only image have several identities, but the same content.
+            Self::Session { disk, .. } if new.is_read_only && disk.has_content_of(new) => true,
             // A disk that the session already has is no reason to refuse a change, least of all a revocation.
             Self::Session { disk, present, .. } => present.iter().chain([disk]).any(|old| old.is(new)),
             Self::Gateways(old) => old.is(new.naa, new.block),
         }
     }
 
-    fn conflict(&self, target: &IscsiName, new: &DiskId) -> String {
+    fn conflict(&self, target: &IscsiName, new: &DiskFacts) -> String {
         let (initiator, number, old) = match self {
             Self::Session { initiator, number, disk, .. } => (initiator, number, disk),
             Self::Gateways(old) => return old.conflict(target, &new.path),
@@ -85,16 +93,11 @@ fn of_gateways(earlier: BTreeMap<u16, Vec<Binding>>) -> Predecessors {
     all.map(|(lun, old)| (lun, Predecessor::Gateways(old))).collect()
 }
 
-/// Fails if one of `luns` would replace another disk. Appends `advice` to the message.
-fn refuse_reuse(
-    target: &IscsiName,
-    earlier: Predecessors,
-    luns: &Disks,
-    advice: &str,
-) -> Result<(), ApiError> {
+/// Fails if one of `luns` would replace another disk.
+fn refuse_reuse(target: &IscsiName, earlier: Predecessors, luns: &Disks) -> Result<(), ApiError> {
     for (lun, old) in earlier {
         if let Some(new) = luns.get(&lun).filter(|new| !old.allows(new)) {
-            return Err(ApiError::conflict(format!("{}. {advice}", old.conflict(target, new))));
+            return Err(ApiError::conflict(Code::LunNumberKnown, old.conflict(target, new)));
         }
     }
     Ok(())
@@ -106,144 +109,110 @@ pub(super) struct Numbers {
     inventory: Arc<Inventory>,
     configuration: Arc<Configuration>,
     history: History,
-    /// For each target and logged-in initiator, the disk that the initiator last saw at each LUN number.
-    seen: Mutex<BTreeMap<(IscsiName, IscsiName), Disks>>,
+    /// The disks that sessions know, by fingerprint, as they were when they were last served. The sessions say who
+    /// knows which of them, and under which number.
+    facts: Mutex<HashMap<u64, DiskFacts>>,
 }
 
 impl Numbers {
     pub(super) fn new(history: History) -> Self {
         let History { inventory, configuration } = history.clone();
-        Self { inventory, configuration, history, seen: Mutex::default() }
+        Self { inventory, configuration, history, facts: Mutex::default() }
     }
 
-    /// Records the disks that each logged-in initiator can see now, and forgets initiators that are not
-    /// logged in.
-    fn seen(&self) -> MutexGuard<'_, BTreeMap<(IscsiName, IscsiName), Disks>> {
-        let targets: BTreeSet<_> =
-            self.inventory.server.sessions().into_iter().filter_map(|own| Some(own.target?.name)).collect();
-        let mut seen = self.seen.lock();
-        let mut before = std::mem::take(&mut *seen);
-        for target in targets {
-            let luns = self.inventory.disks_of(&target);
-            for (initiator, _, grant) in self.inventory.server.grants(&target) {
-                let nexus = (target.clone(), initiator);
-                let known = before.remove(&nexus).unwrap_or_default();
-                seen.entry(nexus).or_insert(known).extend(grant.view(&luns));
+    /// Notes the facts of the disks that sessions know, and forgets the others. Call it before any change that hides a
+    /// disk from an initiator.
+    pub(super) fn remember(&self) {
+        let server = &self.inventory.server;
+        let targets = BTreeSet::from_iter(
+            server.sessions().into_iter().filter_map(|session| Some(session.target?.name)),
+        );
+        let mut facts = self.facts.lock();
+        let mut known = HashSet::new();
+        for target in &targets {
+            self.describe(target, &self.inventory.disks_of(target), &mut facts);
+            known.extend(server.known_in_sessions(target).into_values().flatten().map(|(_, disk)| disk));
+        }
+        facts.retain(|disk, _| known.contains(disk));
+    }
+
+    /// Adds the disks that are `served` in `target` to `facts`.
+    fn describe(&self, target: &IscsiName, served: &Disks, facts: &mut HashMap<u64, DiskFacts>) {
+        for (number, disk) in served {
+            if let Some(id) = self.inventory.server.disk_id(target, *number) {
+                facts.insert(id.fingerprint(), disk.clone());
             }
         }
-        seen
-    }
-
-    /// Call it before any change that hides a disk from an initiator.
-    pub(super) fn remember(&self) {
-        drop(self.seen());
     }
 
     /// What the logged-in initiators have seen. Uses the LUN masks in `access` if given, and otherwise each
     /// session's current mask.
     fn in_sessions(&self, target: &IscsiName, access: Option<&AccessRules>) -> Predecessors {
-        let seen = self.seen();
+        let grants = self.inventory.server.grants(target);
+        if grants.is_empty() {
+            return Vec::new();
+        }
+        let known = self.inventory.server.known_in_sessions(target);
         let served = self.inventory.disks_of(target);
+        let mut facts = self.facts.lock();
+        self.describe(target, &served, &mut facts);
         let mut earlier = Vec::new();
-        for (initiator, peer, own) in self.inventory.server.grants(target) {
-            let grant = access.map_or(Some(&own), |access| Some(access.admit(&initiator, peer)?.0));
-            let Some((grant, before)) = grant.zip(seen.get(&(target.clone(), initiator.clone()))) else {
-                continue;
-            };
-            let mut present = own.view(&served);
-            for (number, disk) in before.clone() {
-                let lun = grant.luns.as_ref().map_or(Some(number), |mask| mask.get(&number).copied());
-                let present = present.remove(&number);
-                earlier.extend(lun.map(|lun| {
-                    (lun, Predecessor::Session { initiator: initiator.clone(), number, disk, present })
-                }));
+        for (initiator, caller, own) in grants {
+            let grant = access.map_or(Some(&own), |access| Some(access.admit(&initiator, caller)?.0));
+            let Some((grant, known)) = grant.zip(known.get(&initiator)) else { continue };
+            let present = own.view(&served);
+            for (number, fingerprint) in known {
+                // The server itself refuses I/O for a disk that was known before it started.
+                let Some(disk) = facts.get(fingerprint).cloned() else { continue };
+                let lun = grant.luns.as_ref().map_or(Some(*number), |mask| mask.get(number).copied());
+                let Some(lun) = lun else { continue };
+                let present = present.get(number).cloned();
+                let initiator = initiator.clone();
+                earlier.push((lun, Predecessor::Session { initiator, number: *number, disk, present }));
             }
         }
         earlier
     }
 
-    /// Fails if initiators may know one of the numbers in `luns` as another disk, through any gateway.
-    pub(super) async fn check_history(
-        &self,
-        target: &IscsiName,
-        access: &AccessRules,
-        luns: &Disks,
-        advice: &str,
-    ) -> Result<(), ApiError> {
-        let earlier = self.history.predecessors(target, access, luns, None).await?;
-        refuse_reuse(target, of_gateways(earlier), luns, advice)
-    }
-
-    /// As [`Self::check_history`], for a configured LUN that is being opened after an earlier attempt failed.
-    pub(super) async fn check_configured(&self, at: &LunAddress, new: DiskId) -> Result<(), ApiError> {
+    /// Fails if initiators of any gateway may know the number of a configured LUN as another disk, when the LUN is
+    /// opened after an earlier attempt failed.
+    pub(super) async fn check_configured(&self, at: &LunAddress, new: DiskFacts) -> Result<(), ApiError> {
         let access = self.inventory.access(Some(&at.target))?;
         let luns = Disks::from([(at.number, new.clone())]);
         let earlier = self.history.predecessors(&at.target, &access, &luns, None).await?;
         let old = earlier.get(&at.number).into_iter().flatten().find(|old| !old.is(new.naa, new.block));
-        old.map_or(Ok(()), |old| Err(ApiError::conflict(old.refusal(&at.target, &new.path))))
+        old.map_or(Ok(()), |old| {
+            Err(ApiError::conflict(Code::LunNumberKnown, old.refusal(&at.target, &new.path)))
+        })
     }
 
     /// Fails if initiators may still associate one of the numbers in `luns` with another disk. `access` has the
     /// target's new rules, if they change.
-    async fn check_reuse(
+    pub(super) async fn check_reuse(
         &self,
         target: &IscsiName,
         access: Option<&AccessRules>,
         luns: &Disks,
         adds_luns: bool,
-        advice: &str,
     ) -> Result<(), ApiError> {
         // A group's gateways use only their shared history, so that they all reach the same result.
         if !self.configuration.is_shared() {
-            refuse_reuse(target, self.in_sessions(target, access), luns, advice)?;
+            refuse_reuse(target, self.in_sessions(target, access), luns)?;
         }
         let shows_more = adds_luns || access.is_some_and(|new| self.history.extends_view(target, new));
         match access.cloned().or_else(|| self.inventory.access(Some(target)).ok()) {
-            Some(access) if shows_more => self.check_history(target, &access, luns, advice).await,
+            Some(access) if shows_more => {
+                let earlier = self.history.predecessors(target, &access, luns, None).await?;
+                refuse_reuse(target, of_gateways(earlier), luns)
+            }
             _ => Ok(()),
         }
     }
 
-    /// Fails if initiators may still associate the LUN `number` with a disk other than `disk`.
-    pub(super) async fn check_addition(
-        &self,
-        target: &IscsiName,
-        number: u16,
-        disk: DiskId,
-    ) -> Result<(), ApiError> {
-        let advice = "Choose another number, or remove the old disk on the initiators and use --force";
-        self.check_reuse(target, None, &Disks::from([(number, disk)]), true, advice).await
-    }
-
-    /// Fails if the LUN masks in `access` would show an initiator another disk under a number that it knows.
-    pub(super) async fn check_access(
-        &self,
-        target: &IscsiName,
-        access: &AccessRules,
-    ) -> Result<(), ApiError> {
-        let advice = "Remove the old disk on the initiator and use --force";
-        self.check_reuse(target, Some(access), &self.inventory.disks_of(target), false, advice).await
-    }
-
     /// The identity of the RBD image at `path`, if it has one.
     async fn peek_rbd(&self, path: &Path) -> Result<Option<Naa>, ApiError> {
-        let (path, ceph) = (path.to_owned(), self.configuration.active().ceph.clone());
+        let (path, ceph) = (path.to_owned(), self.configuration.running().ceph.clone());
         call_ceph(move || Ok(rbd::peek(&path, &ceph))).await
-    }
-
-    /// If adding `new` would create an RBD image, checks first that the LUN number may be used for a new
-    /// disk. Refusing the number after the creation would leave an unused image behind.
-    pub(super) async fn check_before_creating(
-        &self,
-        target: &IscsiName,
-        number: u16,
-        new: &LunSettings,
-    ) -> Result<(), ApiError> {
-        let may_create = is_rbd(&new.path) && (new.size.is_some() || new.from.is_some());
-        if !may_create || self.peek_rbd(&new.path).await?.is_some() {
-            return Ok(());
-        }
-        self.check_addition(target, number, DiskId { path: new.path.clone(), ..DiskId::default() }).await
     }
 
     /// The LUN numbers under which initiators may have seen a disk other than the image at `path`, or the
@@ -255,7 +224,7 @@ impl Numbers {
         medium: u64,
     ) -> Result<BTreeSet<u16>, ApiError> {
         let path = path.filter(|path| is_remote(path) || path.exists()).map(real_name).unwrap_or_default();
-        let mut new = DiskId { file: file_at(&path), path, medium, ..DiskId::default() };
+        let mut new = DiskFacts { file: file_at(&path), path, medium, ..DiskFacts::default() };
         if is_rbd(&new.path) {
             new.naa = self.peek_rbd(&new.path).await?;
         }
@@ -273,7 +242,7 @@ impl Numbers {
         let mut retired: BTreeSet<_> = earlier.into_iter().map(|(lun, _)| lun).collect();
         // Also avoid the numbers of removed LUNs that are still in a LUN mask of the file. The mask could expose
         // the new disk to the old disk's initiators.
-        let config = self.configuration.current();
+        let config = self.configuration.saved();
         let rules = config.access(Some(target)).unwrap_or_default();
         let served = self.inventory.luns_of(target);
         let was_other = |number: &u16| {
@@ -286,71 +255,94 @@ impl Numbers {
         Ok(retired)
     }
 
-    /// Predicts which disk each target will have under each LUN number once the reload `plan` is applied.
-    /// Blocks.
-    fn disks_after(&self, plan: &Plan, config: &ServeSpec) -> Vec<(IscsiName, Disks)> {
-        let served = self.inventory.luns();
-        let find = |address: &LunAddress| {
-            let path = real_name(&config.image(address)?.path);
-            let naa = match served.iter().find(|(_, lun)| *lun.path == path) {
-                // Read the identity again: the name may belong to another RBD image by now.
-                _ if is_rbd(&path) => rbd::peek(&path, &config.ceph),
-                Some((_, lun)) => Some(lun.naa),
-                None if is_remote(&path) => nbd::peek(&path, &config.state),
-                // Ignore errors here: opening the LUN reports them.
-                None => LunFolder::peek(&config.state, &path, Mode::ReadOnly).ok().flatten().map(|id| id.naa),
-            };
-            let block = config.image(address).map(|it| it.device_type.logical_block().or(it.block_size))?;
-            let (file, is_read_only) = (file_at(&path), config.image(address)?.read_only);
-            Some((address.number, DiskId { file, path, naa, block, is_read_only, ..DiskId::default() }))
-        };
-        let of_target = |(name, spec): (&IscsiName, &TargetSpec)| {
-            let address = |number: &u16| LunAddress { target: name.clone(), number: *number };
-            let mut luns = self.inventory.disks_of(name);
-            luns.retain(|number, _| plan.keeps(&address(number)));
-            let is_new = plan.added_targets.iter().any(|(added, _)| added == name);
-            let of_new = spec.luns.keys().filter(|_| is_new).map(address);
-            let added = plan.added_luns.iter().map(|(lun, _)| lun.clone()).filter(|lun| lun.target == *name);
-            luns.extend(added.chain(of_new).filter_map(|lun| find(&lun)));
-            (name.clone(), luns)
-        };
-        config.targets.iter().filter_map(|spec| Some((spec.name.as_ref()?, spec))).map(of_target).collect()
-    }
-
-    /// Fails if applying `plan` would show an initiator a different disk under a LUN number that it has
-    /// already seen.
-    pub(super) async fn check_reload(
-        self: &Arc<Self>,
-        plan: &Plan,
-        config: &ServeSpec,
-    ) -> Result<(), ApiError> {
-        let command = if config.ceph.group.is_some() { "group apply" } else { "reload" };
-        let advice = format!(
-            "Give each LUN its present number with `number = N`, or remove the old disk on the initiators and use \
-             `ctl {command} --force`"
-        );
-        for (address, _) in
-            plan.added_luns.iter().filter(|(at, _)| !self.inventory.server.grants(&at.target).is_empty())
-        {
-            if let (Ok(named), Some(new)) = (self.inventory.at(address), config.image(address))
-                && let Some(format) = new.format.filter(|format| format.name() != named.lun.format.name())
-                && real_name(&new.path) == *named.lun.path
-            {
-                return Err(ApiError::conflict(format!(
-                    "LUN {address} would be another disk with the format {format}. Remove it on the initiators and \
-                     use `ctl {command} --force`"
-                )));
-            }
+    /// Fails if applying `plan`, which leads to `wanted`, would show an initiator a different disk under a LUN
+    /// number that it has already seen.
+    pub(super) async fn check_plan(&self, plan: &Plan, wanted: &ServeSpec) -> Result<(), ApiError> {
+        let mut targets: BTreeMap<&IscsiName, Vec<&LunAddress>> = BTreeMap::new();
+        for name in plan.changed_targets.keys() {
+            targets.entry(name).or_default();
         }
-        let (numbers, copies) = (self.clone(), (plan.clone(), config.clone()));
-        let finding = tasks::spawn_blocking(move || numbers.disks_after(&copies.0, &copies.1));
-        for (name, luns) in finding.await? {
-            let mut specs = plan.changed_targets.iter().chain(&plan.added_targets);
-            let new = specs.find(|(changed, _)| *changed == name).map(|(_, spec)| &spec.access);
-            let adds_luns = plan.added_luns.iter().any(|(lun, _)| lun.target == name)
-                || plan.added_targets.iter().any(|(added, _)| *added == name);
-            self.check_reuse(&name, new, &luns, adds_luns, &advice).await?;
+        for lun in plan.added_luns.keys() {
+            targets.entry(&lun.target).or_default().push(lun);
+        }
+        for (name, added) in targets {
+            let has_sessions = !self.inventory.server.grants(name).is_empty();
+            if !has_sessions && wanted.ceph.gateway.is_none() {
+                continue;
+            }
+            let mut luns = self.inventory.disks_of(name);
+            luns.retain(|&number, _| plan.keeps(&LunAddress { target: name.clone(), number }));
+            for lun in &added {
+                let Some(image) = wanted.image(lun) else { continue };
+                if has_sessions {
+                    self.refuse_other_format(lun, image)?;
+                }
+                let disk = self.predict(plan, lun, image, wanted).await?;
+                // In a group, a LUN that cannot be opened is checked when it is tried again.
+                if disk.naa.is_some() || !image.optional || wanted.ceph.group.is_none() {
+                    luns.insert(lun.number, disk);
+                }
+            }
+            let access = plan.settings_of(name).map(|settings| &settings.access);
+            self.check_reuse(name, access, &luns, !added.is_empty()).await?;
         }
         Ok(())
+    }
+
+    fn refuse_other_format(&self, lun: &LunAddress, new: &LunSettings) -> Result<(), ApiError> {
+        if let Ok(named) = self.inventory.at(lun)
+            && let Some(format) = new.format.filter(|format| format.name() != named.lun.format.name())
+            && real_name(&new.path) == *named.lun.path
+        {
+            let cause = format!("LUN {lun} would be another disk with the format {format}");
+            return Err(ApiError::conflict(Code::LunNumberKnown, cause));
+        }
+        Ok(())
+    }
+
+    /// The disk that `plan` will serve as `lun`, from `image`.
+    async fn predict(
+        &self,
+        plan: &Plan,
+        lun: &LunAddress,
+        image: &LunSettings,
+        wanted: &ServeSpec,
+    ) -> Result<DiskFacts, ApiError> {
+        if let Some(origin) = wanted.origin(lun).filter(|origin| *origin != lun && plan.keeps(origin))
+            && let Ok(named) = self.inventory.at(origin)
+        {
+            return Ok(DiskFacts::of(&named.lun));
+        }
+        let block = image.device_type.logical_block().or(image.block_size);
+        let is_removable = image.removable || image.device_type == DeviceType::Cd;
+        let disk = DiskFacts { block, is_read_only: image.read_only, is_removable, ..DiskFacts::default() };
+        if is_rbd(&image.path) {
+            // Read the identity again: the name may belong to another RBD image by now.
+            return Ok(DiskFacts {
+                path: image.path.clone(),
+                naa: self.peek_rbd(&image.path).await?,
+                ..disk
+            });
+        }
+        let path = image.path.clone();
+        let state = wanted.state.clone();
+        let fallback = wanted.fallback_state.clone();
+        let look = move || {
+            let path = real_name(&path);
+            let file = file_at(&path);
+            let state = state.or_fallback(&path, fallback.as_deref());
+            // Ignore errors here: opening the LUN reports them. A file that is yet to be created is a new disk.
+            let stored =
+                || LunFolder::peek(&state, &path, Mode::ReadOnly).ok().flatten().map(|identity| identity.naa);
+            let naa = if is_remote(&path) { nbd::peek(&path, &state) } else { file.and_then(|_| stored()) };
+            DiskFacts { path, naa, file, ..disk }
+        };
+        let mut disk = tasks::spawn_blocking(look).await?;
+        // A disk that moves from another LUN keeps its identity, also if that is not stored.
+        let mut leaving = plan.removed_luns.iter().filter_map(|lun| self.inventory.at(lun).ok());
+        if disk.naa.is_none() && disk.file.is_some() {
+            disk.naa = leaving.find(|named| *named.lun.path == disk.path).map(|named| named.lun.naa);
+        }
+        Ok(disk)
     }
 }

@@ -8,6 +8,7 @@ use lunkeep_common::scsi::Lun as WireLun;
 use super::model;
 use super::refusal::ApiError;
 use crate::device::DeviceType;
+use crate::refusal::Code;
 use crate::server::config::Redirect;
 use crate::settings::lun::{Kind, LunSettings, block_size};
 use crate::settings::paths::is_remote;
@@ -62,17 +63,22 @@ pub(crate) fn redirect(asked: &model::Redirect) -> Result<Redirect, ApiError> {
 
 /// The number that was asked for, or the lowest that is free.
 pub(crate) fn free_number(wanted: Option<u16>, taken: impl Fn(u16) -> bool) -> Result<u16, ApiError> {
+    if wanted.is_some_and(|number| number > WireLun::NUMBER_MAX) {
+        return Err(ApiError::malformed(format!("LUN numbers go from 0 to {}", WireLun::NUMBER_MAX)));
+    }
     let free = || (0..=WireLun::NUMBER_MAX).find(|number| !taken(*number));
-    wanted.or_else(free).ok_or_else(|| ApiError::conflict("the target has reached its LUN limit"))
+    wanted
+        .or_else(free)
+        .ok_or_else(|| ApiError::conflict(Code::LimitReached, "the target has reached its LUN limit"))
 }
 
 pub(crate) fn secret_file(path: &Path, allow_short: bool) -> Result<Secret, ApiError> {
     absolute(path)?;
     // Accept only a regular file: reading a pipe would block until it has a writer, and delay other changes.
     if path.metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(ApiError::conflict(format!("{} is not a regular file", path.display())));
+        return Err(ApiError::invalid(format!("{} is not a regular file", path.display())));
     }
-    secret::file(path, allow_short).map_err(ApiError::conflict)
+    secret::file(path, allow_short).map_err(ApiError::invalid)
 }
 
 pub(crate) fn authentication(
@@ -91,7 +97,9 @@ pub(crate) fn authentication(
 
 /// The settings of a new LUN; `None` if it is `same_as` another.
 pub(crate) fn lun_settings(new: &model::NewLun) -> Result<Option<LunSettings>, ApiError> {
-    let path = match (&new.path, &new.same_as, new.options.values().next()) {
+    // Write protection can belong to an export, and all other options to its disk.
+    let disk_option = new.options.values().find(|(option, _)| option.key != "read_only");
+    let path = match (&new.path, &new.same_as, disk_option) {
         (Some(path), None, _) => path,
         (None, Some(_), None) => return Ok(None),
         (None, Some(_), Some((option, _))) => {

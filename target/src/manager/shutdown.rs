@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::health::damage;
-use super::model;
+use super::model::{Mode, Nothing, Outcome, StopServer};
 use super::refusal::ApiError;
 use super::state::Manager;
 use crate::image::{Disk as _, DiskError};
 use crate::lun::health::Health;
+use crate::refusal::{Code, Remedy};
 use crate::tasks;
 use crate::volume::changed_blocks::Closing;
 use crate::volume::error::CloseError;
@@ -26,20 +27,33 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const LEAVING_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Manager {
-    pub(crate) async fn request_stop(&self, _: model::Nothing) -> Result<model::Nothing, ApiError> {
-        if self.configuration.active().is_tgtd {
-            return Err(ApiError::conflict(
-                "this server is a tgtd; delete its targets, and stop it with `tgtadm --mode system --op delete`",
-            ));
+    pub(crate) async fn request_stop(
+        &self,
+        request: StopServer,
+        mode: Mode,
+    ) -> Result<Outcome<Nothing>, ApiError> {
+        if self.configuration.running().is_tgtd {
+            let stop = ["tgtadm", "--mode", "system", "--op", "delete"];
+            return Err(ApiError::conflict(Code::Unsupported, "this server is a tgtd")
+                .or(Remedy::command("delete its targets, and stop it", &stop)));
         }
-        self.stop.request().await
+        if !request.force {
+            let mut seen = HashSet::new();
+            let mut disks = self.inventory.named_where(|_| true);
+            disks.retain(|named| seen.insert(named.lun.naa));
+            self.refuse_only_copies(&disks)?;
+        }
+        if mode.dry_run {
+            return Ok(self.preview_logouts(|_| true, "server stopped"));
+        }
+        self.stop.request().await.map(Outcome::Done)
     }
 
     /// Closes every image, and returns those that could not be closed. Blocks.
     #[must_use]
     pub(crate) fn close(&self) -> Vec<(PathBuf, CloseError)> {
         self.stop_monitor();
-        self.changes.close(CHANGE_TIMEOUT);
+        self.locks.close(CHANGE_TIMEOUT);
         let until = Instant::now() + LEAVING_TIMEOUT;
         let closed = parallel_map(self.units(), |(lun, health)| {
             let path = lun.image().spec.path.clone();

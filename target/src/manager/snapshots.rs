@@ -3,11 +3,11 @@
 //!
 //! A snapshot belongs to the images that have it, and to no target. So LUNs can be added, removed and moved.
 
+mod convertible;
 mod group;
 pub(crate) mod model;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use lunkeep_common::name::IscsiName;
@@ -18,12 +18,14 @@ use self::model::{
     CreateSnapshot, DeleteSnapshot, LunReset, RevertSnapshot, SnapshotChanged, SnapshotsQuery,
     TargetSnapshots,
 };
-use super::changes::{self, Change, Job};
 use super::gateway::rbd;
 use super::inventory::Named;
+use super::locks::{self, Job, Lock};
 use super::model::{ForceLun, LunChanged, Problem, Snapshot, SnapshotLun};
+use super::model::{Mode, Outcome, Preview};
 use super::refusal::ApiError;
 use super::state::Manager;
+use crate::refusal::{Code, Remedy};
 use crate::store::snapshots::{FOR_CLONES, file_of, name_of};
 use crate::tasks;
 use crate::telemetry::events::EventKind;
@@ -39,7 +41,7 @@ impl Manager {
         self.inventory.target(name).map(Some)
     }
 
-    fn begin_group(&self, target: Option<&str>) -> Result<(Group, Change<'_>), ApiError> {
+    fn begin_group(&self, target: Option<&str>) -> Result<(Group, Lock<'_>), ApiError> {
         let target = self.target_or_all(target)?;
         let scopes = || {
             let targets = target.clone().map_or_else(|| self.inventory.target_names(), |one| vec![one]);
@@ -48,13 +50,14 @@ impl Manager {
         let touched = scopes();
         // Check for hung LUNs before locking the targets, so that waiting for them blocks no other change.
         let hung = hung(&self.inventory, target.as_ref());
-        let change = self.changes.begin(touched.clone())?;
+        let change = self.locks.begin(touched.clone())?;
         let group = Group::load(&self.maintenance, target.clone(), hung, true)?;
         if scopes() != touched {
-            return Err(ApiError::conflict(format!(
-                "the LUNs of {} have just changed; retry",
-                group.subject
-            )));
+            return Err(ApiError::conflict(
+                Code::Changed,
+                format!("the LUNs of {} have just changed", group.subject),
+            )
+            .advise("retry"));
         }
         Ok((group, change))
     }
@@ -73,11 +76,11 @@ impl Manager {
                 if !request.partial {
                     group.refuse_unreadable()?;
                 }
-                snapshots.extend(group.describe(&target, &self.changes));
+                snapshots.extend(group.describe(&target, &self.locks));
                 unreadable.extend(group.unreadable.into_iter().map(|(lun, error)| Problem {
                     lun: Some(lun.to_string()),
                     severe: false,
-                    text: error.reason,
+                    text: error.refusal.cause,
                 }));
             }
             Ok(TargetSnapshots { snapshots, unreadable })
@@ -95,34 +98,50 @@ impl Manager {
     pub(super) fn snapshots_of(&self, target: &IscsiName) -> Result<Vec<model::TargetSnapshot>, ApiError> {
         let group = Group::inspect(&self.maintenance, Some(target.clone()))?;
         group.refuse_unreadable()?;
-        Ok(group.describe(target, &self.changes))
+        Ok(group.describe(target, &self.locks))
     }
 
-    pub(crate) async fn create_snapshot(&self, request: CreateSnapshot) -> Result<SnapshotChanged, ApiError> {
+    pub(crate) async fn create_snapshot(
+        &self,
+        request: CreateSnapshot,
+        mode: Mode,
+    ) -> Result<Outcome<SnapshotChanged>, ApiError> {
         let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
         group.refuse_unreadable()?;
         group.excluded.drain(..).next().map_or(Ok(()), Err)?;
         self.inventory.refuse_unopened(group.target.as_ref())?;
         if group.members.is_empty() {
-            return Err(ApiError::conflict(format!("{} has no writable LUN", group.subject)));
+            return Err(ApiError::conflict(Code::ReadOnly, format!("{} has no writable LUN", group.subject)));
         }
         let is_free =
             |name: &String| group.members.iter().all(|member| !file_of(&member.image, name).exists());
         let name = request.name.or_else(|| (1u32..).map(|n| n.to_string()).find(is_free)).unwrap_or_default();
         if group.entries(&name).next().is_some() {
-            return Err(ApiError::conflict(format!("{} has a snapshot {name} already", group.subject)));
+            return Err(ApiError::conflict(
+                Code::Exists,
+                format!("{} has a snapshot {name} already", group.subject),
+            ));
         }
-        group.create(&self.maintenance, &name, group.members.len()).await?;
-        Ok(group.changed(name))
+        let created = group.create(&self.maintenance, &name, group.members.len(), mode).await?;
+        Ok(created.map(|()| group.changed(name)))
     }
 
-    pub(crate) async fn snapshot_lun(&self, request: SnapshotLun) -> Result<Snapshot, ApiError> {
-        self.snapshot_alone(&request.lun, request.name, 1).await
+    pub(crate) async fn snapshot_lun(
+        &self,
+        request: SnapshotLun,
+        mode: Mode,
+    ) -> Result<Outcome<Snapshot>, ApiError> {
+        self.snapshot_alone(&request.lun, request.name, 1, mode).await
     }
 
-    /// Takes the snapshot that clones of a served LUN are based on, and returns its path.
-    pub(super) async fn snapshot_for_clones(&self, lun: &str, name: String) -> Result<PathBuf, ApiError> {
-        Ok(self.snapshot_alone(lun, Some(name), FOR_CLONES).await?.parent)
+    /// Takes the snapshot that clones of a served LUN are based on.
+    pub(super) async fn snapshot_for_clones(
+        &self,
+        lun: &str,
+        name: String,
+        mode: Mode,
+    ) -> Result<Outcome<Snapshot>, ApiError> {
+        self.snapshot_alone(lun, Some(name), FOR_CLONES, mode).await
     }
 
     async fn snapshot_alone(
@@ -130,21 +149,32 @@ impl Manager {
         lun: &str,
         name: Option<String>,
         luns: usize,
-    ) -> Result<Snapshot, ApiError> {
+        mode: Mode,
+    ) -> Result<Outcome<Snapshot>, ApiError> {
         let (named, _under_way) = self.begin(lun)?;
         if let Storage::Rbd(gateway) = &named.lun.storage {
-            return rbd::snapshot(&named, gateway, name).await;
+            let snapshot = rbd::snapshot(&named, gateway, name, mode).await?;
+            if mode.dry_run {
+                let preview = Preview::of_disks(&self.inventory, [&named], "snapshot created");
+                return Ok(Preview { created: vec![snapshot.parent], ..preview }.into());
+            }
+            return Ok(Outcome::Done(snapshot));
         }
         refuse_format(&named)?;
         let parent = online::may_snapshot(&named.lun, name.as_deref())?;
         let LunChanged { lun, path, .. } = named.changed();
         let name = name_of(&path, &parent).unwrap_or_default();
-        Group::alone(named, &self.parents)?.create(&self.maintenance, &name, luns).await?;
-        Ok(Snapshot { lun, path, parent, children: Vec::new() })
+        let created =
+            Group::alone(named, &self.parents)?.create(&self.maintenance, &name, luns, mode).await?;
+        Ok(created.map(|()| Snapshot { lun, path, parent, children: Vec::new() }))
     }
 
     /// Returns a LUN to its golden image, or to the latest snapshot that a user took.
-    pub(crate) async fn reset_lun(&self, request: ForceLun) -> Result<LunReset, ApiError> {
+    pub(crate) async fn reset_lun(
+        &self,
+        request: ForceLun,
+        mode: Mode,
+    ) -> Result<Outcome<LunReset>, ApiError> {
         let (named, _under_way) = self.begin(&request.lun)?;
         named.refuse_rbd("use `lun snapshot` and `snapshot revert`, or make a new clone")?;
         refuse_format(&named)?;
@@ -152,16 +182,21 @@ impl Manager {
         let group = Group::alone(named, &self.parents)?;
         let Some(parent) = group.members.first().and_then(|member| member.base()).cloned() else {
             let path = changed.path.display();
-            return Err(ApiError::conflict(format!(
-                "{path} is not a differencing disk, or only because it was cloned or backed up, so it has no parent \
-                 to reset to. `ctl snapshot list` shows what it can be reverted to"
-            )));
+            let cause = format!(
+                "{path} is not a differencing disk, or only because it was cloned or backed up, so it has no parent to reset to"
+            );
+            return Err(ApiError::conflict(Code::Unsupported, cause)
+                .or(Remedy::control("see what it can be reverted to", &["snapshot", "list"])));
         };
-        group.revert(&self.maintenance, None, request.force).await?;
-        Ok(LunReset { changed, parent })
+        let reverted = group.revert(&self.maintenance, None, request.force, mode).await?;
+        Ok(reverted.map(|()| LunReset { changed, parent }))
     }
 
-    pub(crate) async fn revert_snapshot(&self, request: RevertSnapshot) -> Result<SnapshotChanged, ApiError> {
+    pub(crate) async fn revert_snapshot(
+        &self,
+        request: RevertSnapshot,
+        mode: Mode,
+    ) -> Result<Outcome<SnapshotChanged>, ApiError> {
         let RevertSnapshot { target, lun, name, force, partial, fingerprint } = request;
         let (mut group, _under_way) = match &lun {
             None => self.begin_group(target.as_deref())?,
@@ -174,72 +209,94 @@ impl Manager {
         let name = name.map_or_else(|| group.current(), Ok)?;
         self.refuse_unseen(&group.having(&name), fingerprint.as_deref())?;
         let luns =
-            rbd::revert(&self.maintenance, rbd_candidates(&group, &name)?, &name, partial, force).await?;
+            rbd::revert(&self.maintenance, rbd_candidates(&group, &name)?, &name, partial, force, mode)
+                .await?;
         if !luns.is_empty() {
-            return Ok(group.report(name, &|named| luns.contains(&named.number)));
+            return Ok(self.report_rbd(&group, name, &luns, "reverted", mode));
         }
         if group.entries(&name).any(|(_, entry)| entry.deleting) {
-            return Err(ApiError::conflict(format!("snapshot {name} is being deleted")));
+            return Err(ApiError::conflict(Code::Busy, format!("snapshot {name} is being deleted")));
         }
         if !partial && group.is_partial(&name) {
-            return Err(ApiError::conflict(format!(
-                "snapshot {name} is partial: its LUNs got it at different times. Choose some with --target or --lun, \
-                 or revert all with --partial"
-            )));
+            return Err(rbd::partial_snapshot(&name).or(Remedy::field("choose one target", "target")));
         }
         if !partial && lun.is_none() && !group.has_all_of(&name) {
-            self.inventory.refuse_unopened(group.target.as_ref()).map_err(
-                |ApiError { reason, .. }| {
-                    ApiError::conflict(format!(
-                        "{reason}. It may have snapshot {name}; --partial reverts the others"
-                    ))
-                },
-            )?;
+            self.inventory.refuse_unopened(group.target.as_ref()).map_err(|error| {
+                error
+                    .and(format_args!("it may have snapshot {name}"))
+                    .or(Remedy::field("revert the others", "partial"))
+            })?;
         }
         group.select(&name)?;
-        group.revert(&self.maintenance, Some(&name), force).await?;
-        Ok(group.changed(name))
+        let reverted = group.revert(&self.maintenance, Some(&name), force, mode).await?;
+        Ok(reverted.map(|()| group.changed(name)))
     }
 
-    pub(crate) async fn delete_snapshot(&self, request: DeleteSnapshot) -> Result<SnapshotChanged, ApiError> {
-        let DeleteSnapshot { target, name } = request;
+    /// The answer when the RBD LUNs `numbers` of `group` are `done` with the snapshot `name`.
+    fn report_rbd(
+        &self,
+        group: &Group,
+        name: String,
+        numbers: &[u16],
+        done: &str,
+        mode: Mode,
+    ) -> Outcome<SnapshotChanged> {
+        let is_changed = |named: &Named| numbers.contains(&named.number);
+        if mode.dry_run {
+            let luns = group.luns.iter().filter(|named| is_changed(named));
+            return Preview::of_disks(&self.inventory, luns, &format!("{done}: snapshot {name}")).into();
+        }
+        Outcome::Done(group.report(name, &is_changed))
+    }
+
+    pub(crate) async fn delete_snapshot(
+        &self,
+        request: DeleteSnapshot,
+        mode: Mode,
+    ) -> Result<Outcome<SnapshotChanged>, ApiError> {
+        let DeleteSnapshot { target, name, force } = request;
         let (group, change) = self.begin_group(target.as_deref())?;
         // Refuse while any LUN is not open, since that LUN may have the snapshot too.
         self.inventory.refuse_unopened(group.target.as_ref())?;
-        let luns = rbd::delete_snapshot(rbd_candidates(&group, &name)?, &name).await?;
+        let luns = rbd::delete_snapshot(rbd_candidates(&group, &name)?, &name, mode).await?;
         if !luns.is_empty() {
-            return Ok(group.report(name, &|named| luns.contains(&named.number)));
+            return Ok(self.report_rbd(&group, name, &luns, "deleted", mode));
         }
         let targets: BTreeSet<_> = group.entries(&name).map(|(member, _)| &member.named.target).collect();
         if targets.len() > 1 && group.is_partial(&name) {
-            return Err(ApiError::conflict(format!(
-                "several targets got a snapshot {name} at different times. Choose one with --target"
-            )));
+            let cause = format!("several targets got a snapshot {name} at different times");
+            return Err(
+                ApiError::conflict(Code::PartialSnapshot, cause).or(Remedy::field("choose one", "target"))
+            );
         }
-        group.delete(&self.maintenance, &change, name).await
+        if !force {
+            group.refuse_unrecorded(&name)?;
+        }
+        group.delete(&self.maintenance, &change, name, mode).await
     }
 
     /// Deletes the snapshot `name` of one LUN, if it exists.
     pub(super) async fn delete_own_snapshot(
         &self,
         named: Named,
-        change: &Change<'_>,
+        change: &Lock<'_>,
         name: &str,
     ) -> Result<(), ApiError> {
         let group = Group::alone(named, &self.parents)?;
         if group.entries(name).next().is_none() {
             return Ok(());
         }
-        group.delete(&self.maintenance, change, name.into()).await.map(drop)
+        group.refuse_unrecorded(name)?;
+        group.delete(&self.maintenance, change, name.into(), Mode::default()).await.map(drop)
     }
 
     pub(crate) async fn cancel_merge(&self, request: DeleteSnapshot) -> Result<SnapshotChanged, ApiError> {
-        let DeleteSnapshot { target, name } = request;
+        let DeleteSnapshot { target, name, .. } = request;
         let target = self.target_or_all(target.as_deref())?;
         let targets = target.clone().map_or_else(|| self.inventory.target_names(), |one| vec![one]);
         let mut was_running = false;
         for scope in targets.into_iter().map(Some).chain([None]) {
-            if self.changes.cancel_job(&Job::Merge(scope.clone(), name.clone())).await {
+            if self.locks.cancel_job(&Job::Merge(scope.clone(), name.clone())).await {
                 was_running = true;
                 let (scope, event) = (
                     scope.as_ref().map_or("", IscsiName::as_str),
@@ -249,7 +306,7 @@ impl Manager {
             }
         }
         if !was_running {
-            return Err(ApiError::conflict(format!("snapshot {name} is not being merged")));
+            return Err(ApiError::conflict(Code::NotRunning, format!("snapshot {name} is not being merged")));
         }
         let mut group = Group::inspect(&self.maintenance, target)?;
         group.members.retain(|member| member.catalog.entry(&name).is_some());
@@ -267,21 +324,21 @@ impl Manager {
                 let names: BTreeSet<_> =
                     entries.filter(|entry| entry.deleting).map(|entry| &entry.name).collect();
                 for name in names {
-                    if let Err(ApiError { reason, .. }) = self.resume_merge(&target, name).await {
-                        tracing::warn!(%target, "cannot finish deleting snapshot {name}: {reason}");
+                    if let Err(error) = self.resume_merge(&target, name).await {
+                        tracing::warn!(%target, "cannot finish deleting snapshot {name}: {error}");
                     }
                 }
             }
         };
-        changes::make(resume).await;
+        locks::make(resume).await;
     }
 
-    async fn resume_merge(&self, target: &IscsiName, name: &str) -> Result<SnapshotChanged, ApiError> {
+    async fn resume_merge(&self, target: &IscsiName, name: &str) -> Result<(), ApiError> {
         let (mut group, change) = self.begin_group(Some(target.as_str()))?;
         // Resume only on the LUNs that were deleting the snapshot. Other LUNs may have a snapshot of the same
         // name that must be kept.
         group.members.retain(|member| member.catalog.entry(name).is_some_and(|entry| entry.deleting));
-        group.delete(&self.maintenance, &change, name.into()).await
+        group.delete(&self.maintenance, &change, name.into(), Mode::default()).await.map(drop)
     }
 }
 
@@ -293,9 +350,8 @@ fn rbd_candidates(group: &Group, name: &str) -> Result<Vec<Named>, ApiError> {
     }
     let luns = Vec::from_iter(group.luns.iter().filter(|it| it.lun.is_rbd() && is_writable(it)).cloned());
     if group.target.is_none() && !luns.is_empty() {
-        return Err(ApiError::absent(format!(
-            "no image file has a snapshot {name}. For RBD LUNs, give --target"
-        )));
+        return Err(ApiError::absent(format!("no image file has a snapshot {name}"))
+            .or(Remedy::field("for RBD LUNs, name their target", "target")));
     }
     Ok(luns)
 }

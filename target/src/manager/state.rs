@@ -4,30 +4,29 @@
 //!
 //! | Owner | State |
 //! |---|---|
-//! | [`Inventory`] | what is served: targets, LUNs, access rules, and the LUNs that failed to open |
-//! | [`Configuration`] | what a restart would serve, and what `ctl` has added since |
-//! | [`Changes`] | which targets, LUNs and images a request is changing |
+//! | [`Inventory`] | the open LUNs of each target, and the LUNs that failed to open |
+//! | [`Configuration`] | the settings that are in force, and those that a restart would have |
+//! | [`Locks`] | which targets, LUNs and images a request is changing |
 //! | [`Numbers`] | which disk each logged-in initiator has seen under each LUN number |
 //! | [`History`], [`Rollout`] | what gateways share in Ceph: past LUN numbers, and their configuration |
 //! | [`Maintenance`] | the served images that are being changed |
 //! | [`Leaving`] | the images of removed LUNs, until they are closed |
 //! | [`Claims`] | the claim records that were last read |
 //!
-//! A handler locks its objects in [`Changes`], validates the change with each owner, applies it to the server,
-//! and then updates the [`Inventory`]. An owner locks its table only to read or update it, never while it waits
-//! for a file or for Ceph, because either may hang for good.
+//! An owner locks its table only to read or update it, never while it waits for a file or for Ceph, because either
+//! may hang for good.
 //!
 //! One task that owned everything and took requests from a queue would need no locks. But one hung disk would
 //! then stop every request behind it, including the one that removes that disk or revokes an initiator's
 //! access. One lock around the manager has the same fault. The price of separate owners is that a handler must
-//! repeat its checks after it has waited: see [`Inventory::still`] and [`Change::check_still_valid`].
+//! repeat its checks after it has waited: see [`Inventory::still`] and [`Lock::check_still_valid`].
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use std::time::SystemTime;
 
-use super::changes::{Change, Changes};
 use super::claims::Claims;
 use super::configuration::{Configuration, Reader};
 use super::gateway::config_store::ConfigStore;
@@ -35,15 +34,19 @@ use super::gateway::history::History;
 use super::gateway::rollout::Rollout;
 use super::inventory::{Inventory, Named};
 use super::leaving::Leaving;
+use super::locks::{Lock, Locks};
 use super::maintenance::{BusyImages, Maintenance, Monitor};
+use super::model::Mode;
 use super::numbers::Numbers;
 use super::refusal::ApiError;
 use super::stop::Stop;
 use crate::backend::file::ParentFolders;
+use crate::refusal::Code;
 use crate::server::ServerHandle;
 use crate::settings::model::ServeSpec;
 use crate::store::StateLocation;
 use crate::volume::lun::Prepared;
+use crate::volume::open::Context;
 
 /// Manages the running server and its open images, and holds the settings needed to open more images.
 #[derive(Debug)]
@@ -58,9 +61,8 @@ pub(crate) struct Manager {
     pub(super) fallback_state: Option<PathBuf>,
     pub(crate) inventory: Arc<Inventory>,
     pub(crate) configuration: Arc<Configuration>,
-    /// Where changes are saved.
-    pub(super) config_file: Option<PathBuf>,
-    pub(crate) changes: Changes,
+
+    pub(crate) locks: Locks,
     pub(super) numbers: Arc<Numbers>,
     pub(super) history: History,
     /// `None` unless the server is in a group of gateways.
@@ -92,10 +94,10 @@ impl Manager {
         spec: ServeSpec,
         source: ConfigSource,
     ) -> Self {
-        let kept = prepared.targets.first().map(|target| target.name.clone());
-        let configuration = Arc::new(Configuration::new(spec, source.read, kept));
-        let spec = configuration.current();
-        let inventory = Arc::new(Inventory::new(server.clone(), prepared.targets, &spec));
+        let stored_name = prepared.targets.first().map(|target| target.name.clone());
+        let configuration = Arc::new(Configuration::new(spec, source.read, source.file, stored_name));
+        let spec = configuration.running();
+        let inventory = Arc::new(Inventory::new(server.clone(), prepared.targets, configuration.clone()));
         let history = History { inventory: inventory.clone(), configuration: configuration.clone() };
         let monitor = Arc::<Monitor>::default();
         server.track_ejected_images();
@@ -118,12 +120,12 @@ impl Manager {
             portals,
             leaving: Leaving::new(prepared.parents.clone()),
             parents: prepared.parents,
-            state: spec.state,
-            fallback_state: spec.fallback_state,
+            state: spec.state.clone(),
+            fallback_state: spec.fallback_state.clone(),
             inventory,
             configuration,
-            config_file: source.file,
-            changes: Changes::default(),
+
+            locks: Locks::default(),
             history,
             monitor,
             stop: Stop::default(),
@@ -133,15 +135,29 @@ impl Manager {
     }
 
     /// Looks up a LUN by name, and locks it against other administrative operations until the returned
-    /// `Change` is dropped.
-    pub(crate) fn begin(&self, lun: &str) -> Result<(Named, Change<'_>), ApiError> {
+    /// `Lock` is dropped.
+    pub(crate) fn begin(&self, lun: &str) -> Result<(Named, Lock<'_>), ApiError> {
         let named = self.inventory.named(lun)?;
-        let change = self.changes.begin(named.touched())?;
-        Ok((self.inventory.still(named)?, change))
+        let lock = self.locks.begin(named.touched())?;
+        Ok((self.inventory.still(named)?, lock))
+    }
+
+    /// How long another change must have run before a removal invalidates it. A dry run never does.
+    pub(super) fn patience(&self, mode: Mode) -> Duration {
+        if mode.dry_run { Duration::MAX } else { self.server.drain_timeout() }
+    }
+
+    /// Where the state of the image at `path` is, and the server that may have registrations for it. Blocks.
+    pub(super) fn context(&self, path: &Path) -> Context {
+        let state = self.state.clone().or_fallback(path, self.fallback_state.as_deref());
+        Context { state, server: Some(self.server.clone()) }
     }
 
     pub(super) fn own_group(&self) -> Result<&Rollout, ApiError> {
-        let none = || ApiError::conflict("this server has its own configuration; set `group` to share one");
+        let none = || {
+            ApiError::conflict(Code::Unsupported, "this server has its own configuration")
+                .advise("set `group` to share one")
+        };
         self.rollout.as_ref().ok_or_else(none)
     }
 }

@@ -10,6 +10,7 @@ use super::inventory::Named;
 use super::refusal::ApiError;
 use super::state::Manager;
 use crate::image::Disk as _;
+use crate::refusal::Code;
 use crate::server::ChangeError;
 
 /// Who has access to some disks.
@@ -56,6 +57,7 @@ impl Manager {
     pub(super) fn refuse_unseen(&self, disks: &[Named], fingerprint: Option<&str>) -> Result<(), ApiError> {
         if fingerprint.is_some_and(|seen| seen != self.users_of(disks).fingerprint) {
             return Err(ApiError::conflict(
+                Code::Changed,
                 "the disks or their users have changed, so nothing was done; check them and confirm again",
             ));
         }

@@ -24,6 +24,6 @@ pub mod limits;
 pub mod settings;
 pub mod volume;
 
-use lunkeep_target_engine::{backend, iscsi, server, store, tasks, topology};
+use lunkeep_target_engine::{backend, iscsi, refusal, server, store, tasks, topology};
 use lunkeep_target_image::image;
 use lunkeep_target_protocol::device;

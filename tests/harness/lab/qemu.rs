@@ -41,7 +41,7 @@ fn can_boot(build: &mut Command) -> bool {
     }
     let built = run(build.arg("--check"), TIMEOUT).success();
     if !built {
-        report::skip("", "the guest for QEMU has not been built; tests/run builds it");
+        report::skip("", "the guest for QEMU has not been built; tests/run --system builds it");
     }
     built
 }

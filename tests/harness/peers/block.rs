@@ -14,7 +14,7 @@ use super::{Peer, Refused, SIZE, Verdict};
 use crate::foreign;
 use crate::load::{Load, event, verify};
 use crate::random::{Random, seed};
-use crate::report::{full, test_name};
+use crate::report::{long_tier, test_name};
 use crate::valve_relay::{Valve, ValveRelay};
 
 fn write(offset: u64, data: Bytes) -> Io {
@@ -159,7 +159,7 @@ pub(super) async fn cuts(peer: &Peer) -> Verdict {
     let mut events = lun.events();
     // Ignore `CacheLost` errors from flushes, because tgt reports a possible restart to every new session.
     let load = Load::start(&device, SIZE, seed(&test_name()), true);
-    for round in 0..if full() { 20 } else { 2 } {
+    for round in 0..if long_tier() { 20 } else { 2 } {
         load.progress(40).await;
         relay.set(if round % 2 == 0 { Valve::Closed } else { Valve::Silent });
         event(&mut events, |event| matches!(event, Event::PathLost { .. })).await;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::MS;
 use crate::random::seed;
-use crate::report::{full, table};
+use crate::report::{long_tier, table};
 
 /// The results of one or more runs.
 #[derive(Clone, Debug, Default)]
@@ -98,7 +98,7 @@ fn run_seed(run: &(impl Fn(u64) -> Findings + Sync), seed: u64) -> Findings {
     catch_unwind(AssertUnwindSafe(|| run(seed))).unwrap_or_else(broken)
 }
 
-/// Runs a simulation with `runs[0]` seeds, or `runs[1]` with `--full`, and sums the results.
+/// Runs a simulation with `runs[0]` seeds, or `runs[1]` in the long tier, and sums the results.
 ///
 /// # Panics
 /// Panics on a violation. The message has the seed; with `LUNKEEP_SEED` set to it, that seed runs first.
@@ -108,7 +108,7 @@ pub fn check_invariants(
     runs: [u64; 2],
     run: impl Fn(u64) -> Findings + Sync,
 ) -> Findings {
-    let runs = runs[usize::from(full())];
+    let runs = runs[usize::from(long_tier())];
     if runs == 0 {
         return Findings::default();
     }
@@ -128,14 +128,14 @@ pub fn check_invariants(
     total
 }
 
-/// Runs a simulation that lacks a safeguard until it reports a violation that begins with `prefix`. With
-/// `--full` this is repeated; the table shows the median number of runs needed.
+/// Runs a simulation that lacks a safeguard until it reports a violation that begins with `prefix`. In
+/// the long tier this is repeated; the table shows the median number of runs needed.
 ///
 /// # Panics
 /// If no such violation occurs.
 pub fn expect_violation(title: &str, safeguard: &str, prefix: &str, run: impl Fn(u64) -> Findings + Sync) {
     let (first, most) = (seed(title), 5_000);
-    let finds = if full() { 51 } else { 1 };
+    let finds = if long_tier() { 51 } else { 1 };
     let counts = Mutex::new(Vec::new());
     in_parallel(finds, |find| {
         let mut seeds = (0..most).map(|count| first.wrapping_add(find * most + count));

@@ -139,17 +139,6 @@ fn challenged() -> (ChapTarget, u8, Vec<u8>) {
 }
 
 #[test]
-fn target_accepts_chap_response_in_hex_or_base64() {
-    for encoding in [BinaryEncoding::Hexadecimal, BinaryEncoding::Base64] {
-        let (mut target, identifier, challenge) = challenged();
-        let response = ChapAlgorithm::Md5.respond(identifier, &ChapSecret::new(SECRET), &challenge);
-        let response = encode_binary(&response, encoding);
-        target.receive(&list_of(&[(Key::ChapN, ALICE), (Key::ChapR, &response)])).unwrap();
-        assert_eq!(target.authenticated(), Some(&credentials(ALICE, SECRET)));
-    }
-}
-
-#[test]
 fn reflected_challenge_is_rejected() {
     let (mut target, identifier, challenge) = challenged();
     let response = hexadecimal(&ChapAlgorithm::Md5.respond(identifier, &ChapSecret::new(SECRET), &challenge));

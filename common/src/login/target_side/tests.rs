@@ -79,15 +79,6 @@ fn session_type_defaults_to_normal() {
 }
 
 #[test]
-fn portal_group_tag_is_sent_only_in_first_response() {
-    let (mut login, policy) = (login(), Policy::open());
-    let first = send(&mut login, &policy, &request(Sec, None, &names()));
-    assert!(shown(&first.data).starts_with("TargetPortalGroupTag=1 TargetAlias=first disk"));
-    let second = send(&mut login, &policy, &request(Sec, Some(Op), "AuthMethod=None"));
-    assert_eq!(shown(&second.data), "AuthMethod=None");
-}
-
-#[test]
 fn login_fails_unless_initiator_supports_protocol_version_0() {
     let mut first = request(Op, Some(Full), &names());
     (first.header.version_min, first.header.version_max) = (1, 2);

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunkeep_host::stable_file;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -15,7 +16,6 @@ use tokio::time::timeout;
 
 use super::error::{EndError, FileError};
 use super::policy::DesiredState;
-use crate::iscsi::engine::stable_file;
 use crate::tasks;
 
 const RETRY: Duration = Duration::from_secs(1);

@@ -3,12 +3,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use lunkeep_host::stable_file;
 use serde::{Deserialize, Serialize};
 
 use super::super::failure::{Exit, Failure};
 use super::through::Part;
 use crate::block::Geometry;
-use crate::iscsi::engine::stable_file;
 
 /// Identifies the source or the destination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use lunkeep_console::output_file::OutputFile;
+use lunkeep_host::output_file::OutputFile;
 
 use super::super::failure::Failure;
 use super::super::file;

@@ -13,6 +13,7 @@ use std::sync::{Arc, LazyLock};
 use std::task::Wake;
 use std::time::{Duration, Instant};
 
+use lunkeep_host::descriptors;
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
 use rustix::event::{EventfdFlags, eventfd};
@@ -22,7 +23,6 @@ use super::batch::{self, Batch};
 use super::buffer::Buffer;
 use super::uring::{self, Finished, Transfer, Uring};
 use crate::image::{DiskError, Extent};
-use crate::store::files::descriptors;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -21,7 +21,7 @@ use super::nbd::NbdBackend;
 use super::request::Request;
 use super::volatile_cache::VolatileCache;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, PinCounts, Storage, VhdLayer};
-use crate::store::unflushed::WriteCache;
+use crate::store::write_cache::WriteCache;
 
 /// How often a swap checks whether extents are still in use.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);

@@ -1,6 +1,5 @@
 //! The commands that would help a refused initiator, for the log.
 
-use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -10,7 +9,7 @@ use lunkeep_common::text::shell;
 use super::session::SessionHandle;
 use super::shared::Shared;
 use crate::lun::unit::Unit;
-use crate::topology::access::Rules;
+use crate::topology::access::{Caller, Rules};
 use crate::topology::sources::Sources;
 
 /// Reports once that a session's reservation conflict is with the registration of its own earlier login.
@@ -44,10 +43,10 @@ pub(super) fn to_admit(
     shared: &Shared,
     target: Option<&IscsiName>,
     initiator: &IscsiName,
-    peer: IpAddr,
+    caller: Caller,
 ) -> String {
     let Some(ctl) = shared.control_command.get() else { return String::new() };
-    let peer = peer.to_canonical();
+    let peer = caller.address.to_canonical();
     let from = |sources: &Sources| format!("from {} {peer}", sources.to_strings().join(" "));
     let Some(target) = target else {
         let sources = shared.discovery_sources.read();
@@ -56,9 +55,16 @@ pub(super) fn to_admit(
     let Some(rules) = shared.topology().targets.get(target).map(|own| own.logins.access.clone()) else {
         return String::new();
     };
+    if !rules.has_rule() && peer.is_loopback() {
+        let target = shell(target.as_str());
+        return format!(
+            "; it belongs to another user than the server's. To admit all users of this host, serve with \
+             --allow-from {peer}, or run: {ctl} access --target {target} from {peer}"
+        );
+    }
     let mut steps = Vec::from_iter((!rules.sources.admits(peer)).then(|| from(&rules.sources)));
     let rules = Rules { sources: Sources::default(), others: rules.others_in_force(), ..rules };
-    if rules.admit(initiator, peer).is_none() {
+    if rules.admit(initiator, caller).is_none() {
         // The peer chose the name, so it must be neither shell syntax nor an option.
         let name = shell(initiator.as_str());
         let name = if initiator.as_str().starts_with('-') { format!("-- {name}") } else { name };

@@ -58,15 +58,12 @@ pub(super) fn begin(session: &Arc<SessionHandle>, first: ScsiRequest, followers:
     if let Some(unit) = unit {
         let begin = |device: &mut LogicalUnit| {
             let (mut ops, mut written) = (Vec::with_capacity(count), Vec::new());
-            let mut is_writer = false;
+
             for mut request in requests.by_ref() {
                 let (task, operation) = (TaskId(request.task.0), request.cdb.first());
                 let _span = tracing::trace_span!("command", task = task.0, %lun, ?operation).entered();
                 let mut data = request.data.take();
-                let first = first_step(device, command(session, &request, &seen.inventory), &mut data);
-                is_writer = is_writer
-                    || unit.writers.observe(&session.initiator.name, device, (task, &request.cdb), &first.0);
-                match first {
+                match first_step(device, command(session, &request, &seen.inventory), &mut data) {
                     (Step::Media(op), took) if data.is_none() => {
                         ops.push((task, op));
                         written.extend(took.map(|wanted| (request.task, wanted, request.expected_out)));

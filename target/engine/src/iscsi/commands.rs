@@ -12,7 +12,7 @@ use lunkeep_common::scsi::{Lun, Status};
 use super::advice;
 use super::session::SessionHandle;
 use super::sessions::Sessions;
-use crate::device::scan::Scan;
+use crate::device::attachment::Admission;
 use crate::device::{
     self, AbortedTask, Command, Completion, CopyTotals, LogicalUnit, MediaFailure, MediaOp, MediaReply,
     NexusId, Resumed, Step, TaskId, absent,
@@ -57,7 +57,7 @@ pub(super) fn begin(session: &Arc<SessionHandle>, mut request: ScsiRequest) {
     let begin = |device: &mut LogicalUnit| {
         let mut data = lent.take();
         let (step, wanted) = first_step(device, command(session, &request, &seen.inventory), &mut data);
-        unit.writers.observe(&session.initiator.name, device, (task, &request.cdb), &step);
+
         lent.set(data);
         took.set(wanted);
         step
@@ -108,24 +108,30 @@ pub(super) fn settle_data(
 /// Handles a command to a LUN whose disk was replaced since the initiator last used it. Tracks the
 /// initiator's rescan of the LUN, and returns whether the command may run.
 fn admit_to_swapped(session: &SessionHandle, unit: &Unit, request: &ScsiRequest) -> bool {
-    let is_read_only = session.view.admit_read_only(session.nexus, request.lun, unit);
-    let (scan, is_admitted) = session.view.scan(request.lun, session.login.isid, &request.cdb);
-    if scan == Scan::Done {
-        session.scans.add();
-    }
-    let is_admitted = is_admitted || is_read_only;
-    if !is_admitted && let Some(left_out) = unit.failures.admit(Instant::now()) {
-        let (lun, initiator) = (unit.health.label(), &session.initiator);
-        let step = match scan {
-            Scan::Stale => "log it out and in again",
-            _ => "restart it, or make it send INQUIRY or READ CAPACITY first",
+    let needs_login = match session.view.admit(request.lun, unit, session.login.isid, &request.cdb) {
+        Admission::Refused { needs_login } => needs_login,
+        admitted => {
+            if admitted == Admission::NewMedium {
+                unit.lock().report_other_medium(session.nexus);
+            }
+            if admitted == Admission::Attached {
+                session.scans.add();
+            }
+            return true;
+        }
+    };
+    if let Some(left_out) = unit.failures.admit(Instant::now()) {
+        let step = if needs_login {
+            "log it out and in again"
+        } else {
+            "restart it, or make it send INQUIRY or READ CAPACITY first"
         };
         tracing::warn!(
-            %lun, %initiator, left_out,
+            lun = %unit.health.label(), initiator = %session.initiator, left_out,
             "refusing I/O: the initiator knows another disk under this number; {step}"
         );
     }
-    is_admitted
+    false
 }
 
 /// Applies the fault injection rules. Returns true if a rule answered or dropped the command.

@@ -25,10 +25,11 @@ use super::shared::Shared;
 use super::trace::Route;
 use super::transmit::TransmitBuffer;
 use super::wire::Wire;
-use super::{dispatch, lifecycle};
+use super::{dispatch, lifecycle, local_user};
 use crate::faults::{InjectedConnectionFault, InjectedDelay};
 use crate::reactor::Socket;
 use crate::session::{ConnectionFault, SessionSettings};
+use crate::topology::access::Caller;
 
 /// Size limit of the transmit buffer, enough for several maximum bursts. Further responses stay in the
 /// session, where they can still be aborted.
@@ -68,13 +69,17 @@ pub(crate) async fn serve(
     place: LoginSlot,
 ) {
     tracing::debug!(%peer, "connection accepted");
+    let caller = match stream.local_addr() {
+        Ok(portal) => local_user::caller(peer, portal).await,
+        Err(error) => return report(&shared, peer, Err(error.into())),
+    };
     let socket = match stream.into_std().and_then(|stream| shared.reactors.register(stream)) {
         Ok(socket) => socket,
         Err(error) => return report(&shared, peer, Err(error.into())),
     };
     let reactor = socket.reactor().clone();
     let serve = async move {
-        match log_in(&shared, portal, socket, peer, place).await {
+        match log_in(&shared, portal, socket, peer, caller, place).await {
             Ok(Some(connection)) => connection.serve().await,
             Ok(None) => report(&shared, peer, Ok(())),
             Err(error) => report(&shared, peer, Err(error)),
@@ -103,6 +108,7 @@ async fn log_in(
     portal: PortalGroupTag,
     socket: Socket,
     peer: SocketAddr,
+    caller: Caller,
     place: LoginSlot,
 ) -> Result<Option<Connection>, ConnectionError> {
     socket.stream().set_nodelay(true)?;
@@ -110,6 +116,7 @@ async fn log_in(
     let route = Route { initiator: peer, target: socket.stream().local_addr()? };
     let mut wire = Wire {
         route,
+        caller,
         socket,
         framer: Framer::new(FrameLimits::default()),
         out: TransmitBuffer::default(),

@@ -11,6 +11,7 @@ use lunkeep_common::text::address::{DiscoveredTarget, TargetAddress};
 use super::advice;
 use super::shared::{BoundPortal, Shared};
 use crate::session::{Directory, SendTargets};
+use crate::topology::access::Caller;
 use crate::topology::target::Target;
 
 /// Answers SendTargets requests for one connection.
@@ -22,15 +23,14 @@ pub(super) struct ConnectionDirectory {
     pub(super) own: Option<IscsiName>,
     /// The connection's local address.
     pub(super) local: SocketAddr,
-    /// The initiator's address.
-    pub(super) peer: IpAddr,
+    pub(super) caller: Caller,
 }
 
 impl Directory for ConnectionDirectory {
     fn send_targets(&self, which: SendTargets<'_>) -> Vec<DiscoveredTarget> {
         // Recheck the source address, because a discovery session stays open when a reload changes the
         // allowed networks.
-        if self.own.is_none() && !self.shared.admits_discovery(self.peer) {
+        if self.own.is_none() && !self.shared.admits_discovery(self.caller.address) {
             return Vec::new();
         }
         let wanted = |target: &&Arc<Target>| match which {
@@ -41,13 +41,14 @@ impl Directory for ConnectionDirectory {
         let (visible, hidden): (Vec<_>, Vec<_>) = (self.shared.topology().targets.values())
             .filter(wanted)
             .cloned()
-            .partition(|target| target.logins.access.admit(&self.initiator, self.peer).is_some());
+            .partition(|target| target.logins.access.admit(&self.initiator, self.caller).is_some());
         // An initiator that finds nothing never tries a login, whose refusal would be logged.
         if let ([], [target, ..]) = (&visible[..], &hidden[..])
             && let Some(left_out) = self.shared.failures.admit(Instant::now())
         {
-            let (initiator, peer) = (&self.initiator, self.peer);
-            let advice = advice::to_admit(&self.shared, Some(&target.name), initiator, peer);
+            let initiator = &self.initiator;
+            let peer = self.caller.address;
+            let advice = advice::to_admit(&self.shared, Some(&target.name), initiator, self.caller);
             let error = format!("discovery found no target that admits {initiator}{advice}");
             tracing::warn!(%peer, left_out, %error, "no targets listed");
         }

@@ -83,9 +83,7 @@ async fn close_if_over(session: &SessionHandle, shared: &Arc<Shared>) -> bool {
         machine.end();
     }
     await_drain(session, shared, detach(session, shared)).await;
-    if !session.has_left.load(Ordering::Relaxed) {
-        session.view.now().all().for_each(|unit| unit.writers.set_away(&session.initiator.name, true));
-    }
+
     shared.sessions.remove(session);
     if !session.closed.send_replace(true) {
         tracing::info!(initiator = %session.initiator, "session ended");
@@ -181,7 +179,7 @@ pub(super) fn log_out(
     shared.clone().tasks.spawn(tasks::boxed(async move {
         let own = subject == cid;
         if reason == LogoutReason::CloseSession && !session.is_evicted.load(Ordering::Relaxed) {
-            session.view.now().units.values().for_each(|unit| unit.lock().log_out(session.nexus));
+            report_logout(&session);
         }
         let drained = match reason {
             LogoutReason::CloseSession => task_management::drain(&shared, detach(&session, &shared)).await,
@@ -214,8 +212,9 @@ pub(super) fn log_out(
             machine.logout_done(cid, itt, response, ends);
             ends
         };
-        if session.has_left.load(Ordering::Relaxed) {
-            forget_writer(&session, &shared);
+        // Closing the last connection ends the session too.
+        if reason != LogoutReason::CloseSession && session.has_left.load(Ordering::Relaxed) {
+            report_logout(&session);
         }
         session.wake();
         if !drained && reason != LogoutReason::RemoveForRecovery {
@@ -230,13 +229,10 @@ pub(super) fn log_out(
     }));
 }
 
-/// After a logout, forgets that the initiator has written to the LUNs to which it has no other path.
-fn forget_writer(session: &SessionHandle, shared: &Shared) {
-    let name = &session.initiator.name;
-    let mut paths = shared.sessions.all();
-    paths.retain(|other| other.initiator.name == *name && !other.has_left.load(Ordering::Relaxed));
-    for unit in session.view.now().all().filter(|unit| !paths.iter().any(|path| path.view.has(unit))) {
-        unit.writers.log_out(name);
+/// Tells the session's LUNs that it ends of its own accord.
+fn report_logout(session: &SessionHandle) {
+    for unit in session.view.now().all() {
+        unit.change_attachments(|attachments| attachments.log_out(session.nexus));
     }
 }
 

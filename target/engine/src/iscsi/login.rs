@@ -29,11 +29,11 @@ use super::shared::Shared;
 use super::trace::Route;
 use super::wire::Wire;
 use super::{advice, moves, single_path};
-use crate::device::scan;
+use crate::device::attachment;
 use crate::lun::unit::LunView;
 use crate::session::{NewConnection, Session, SessionKind};
 use crate::telemetry::events::EventKind;
-use crate::topology::access::Grant;
+use crate::topology::access::{Caller, Grant};
 use crate::topology::config::Redirect;
 use crate::topology::target::Target;
 use crate::topology::view;
@@ -82,7 +82,7 @@ pub(super) async fn log_in(
     portal_group: PortalGroupTag,
     wire: &mut Wire,
 ) -> Result<Option<CompletedLogin>, LoginFailure> {
-    let policy = Policy { shared, portal_group, route: wire.route };
+    let policy = Policy { shared, portal_group, route: wire.route, caller: wire.caller };
     let mut login = TargetLogin::new(shared.offer.clone(), challenge()?);
     let mut begun = false;
     loop {
@@ -112,7 +112,7 @@ pub(super) async fn log_in(
                     (
                         TargetLoginError::Refused { refusal: LoginRefusal::AuthorizationFailure, target },
                         Some(port),
-                    ) => advice::to_admit(shared, target.as_ref(), &port.name, wire.route.initiator.ip()),
+                    ) => advice::to_admit(shared, target.as_ref(), &port.name, wire.caller),
                     _ => String::new(),
                 };
                 return Err(refuse(wire, *failure, initiator, advice).await);
@@ -250,8 +250,7 @@ async fn begin(
     };
     let key = port.clone().map(|port| (outcome.initiator.clone(), port));
     let connection = new_connection(shared, wire, outcome);
-    let source =
-        Arc::new(Peer { address: peer, portal: wire.route.target, alias: outcome.initiator_alias.clone() });
+    let source = peer_of(wire, outcome);
     let mut reinstates = false;
     loop {
         let admission = {
@@ -270,7 +269,7 @@ async fn begin(
                 ),
                 Some(port) => {
                     let target = topology.target(&port.name)?;
-                    let grant = recheck_access(target, outcome, peer.ip())?;
+                    let grant = recheck_access(target, outcome, wire.caller)?;
                     let initiator = target.logins.access.port_of(&outcome.initiator);
                     (initiator, grant.view(&target.units), grant.clone(), target.logins.offer.clone())
                 }
@@ -285,12 +284,14 @@ async fn begin(
                     outcome.initial_cmd_sn,
                     shared.numbers.clone(),
                 );
-                if let Some(port) = &port {
+                if let Some(port) = &port
+                    && let Ok(target) = topology.target(&port.name)
+                {
                     let nexus_value = topology.nexus(&initiator, port);
-                    for (unit, is_protected) in view::protections(&luns, &grant) {
-                        view::attach(unit, nexus, &nexus_value, outcome.initiator.isid, is_protected);
+                    for (unit, protection) in view::protections(&luns, &grant, target) {
+                        view::attach(unit, nexus, &nexus_value, outcome.initiator.isid, protection);
                         if is_resumed(outcome) {
-                            unit.lock().resume_attachment(nexus);
+                            unit.lock().attachments_mut().resume(nexus);
                         }
                     }
                 }
@@ -314,7 +315,7 @@ async fn begin(
                     account: shared.budget.open(shared.settings.session_buffer_bytes.into()),
                     counters: shared.counters.for_session(),
                     faults: shared.faults.clone(),
-                    origin: Origin { peer, since: SystemTime::now() },
+                    origin: Origin { peer, since: SystemTime::now(), is_own_user: wire.caller.is_own_user },
                 })
             };
             shared.sessions.add(key.clone(), reinstates, make)
@@ -341,6 +342,15 @@ async fn begin(
     }
 }
 
+fn peer_of(wire: &Wire, outcome: &LoginOutcome) -> Arc<Peer> {
+    Arc::new(Peer {
+        address: wire.route.initiator,
+        portal: wire.route.target,
+        alias: outcome.initiator_alias.clone(),
+        is_own_user: wire.caller.is_own_user,
+    })
+}
+
 fn warn_of_duplicate(shared: &Shared, old: &SessionHandle, peer: IpAddr) {
     let Some(TargetPort { name, .. }) = old.target.as_ref().filter(|_| !old.cancel.is_cancelled()) else {
         return;
@@ -357,7 +367,7 @@ fn warn_of_duplicate(shared: &Shared, old: &SessionHandle, peer: IpAddr) {
 /// Whether Linux is recovering a session, whose disks stay attached. Its CmdSN then runs on, while that of a new
 /// session starts at zero (`iscsi_session_setup`).
 fn is_resumed(outcome: &LoginOutcome) -> bool {
-    scan::is_linux(outcome.initiator.isid) && outcome.initial_cmd_sn.0 > 1
+    attachment::is_linux(outcome.initiator.isid) && outcome.initial_cmd_sn.0 > 1
 }
 
 /// Checks a completed login against the access rules again, in case they changed during the login. On
@@ -365,9 +375,9 @@ fn is_resumed(outcome: &LoginOutcome) -> bool {
 fn recheck_access<'a>(
     target: &'a Target,
     outcome: &LoginOutcome,
-    peer: IpAddr,
+    caller: Caller,
 ) -> Result<&'a Grant, LoginRefusal> {
-    match target.logins.access.admit(&outcome.initiator.name, peer) {
+    match target.logins.access.admit(&outcome.initiator.name, caller) {
         Some((grant, authentication)) if authentication.accepts(outcome.authenticated_as.as_ref()) => {
             Ok(grant)
         }
@@ -397,11 +407,7 @@ async fn join(
         old.cancel.cancel();
         wait_closed(&old.closed, deadline).await?;
     }
-    let source = Arc::new(Peer {
-        address: wire.route.initiator,
-        portal: wire.route.target,
-        alias: outcome.initiator_alias.clone(),
-    });
+    let source = peer_of(wire, outcome);
     {
         // Hold the lock until the credentials and address are recorded, so that a concurrent change to the
         // access rules either applies to this login or sees the new connection.
@@ -409,7 +415,7 @@ async fn join(
         let target = topology.target(target)?;
         // Require the same LUNs and write protection as the session has, since this connection's address may
         // match a different access entry.
-        if !target.grants_agree(recheck_access(target, outcome, source.address.ip())?, &session.grant()) {
+        if !target.grants_agree(recheck_access(target, outcome, wire.caller)?, &session.grant()) {
             return Err(LoginRefusal::CantIncludeInSession);
         }
         session.add_peer(&source);
@@ -435,7 +441,7 @@ fn new_connection(shared: &Arc<Shared>, wire: &Wire, outcome: &LoginOutcome) -> 
         initiator: outcome.initiator.name.clone(),
         own,
         local: wire.route.target,
-        peer: wire.route.initiator.ip(),
+        caller: wire.caller,
     });
     let (cid, parameters, stat_sn) = (outcome.cid, outcome.connection.clone(), outcome.next_stat_sn);
     NewConnection { cid, parameters, stat_sn, directory }
@@ -446,6 +452,7 @@ struct Policy<'a> {
     shared: &'a Shared,
     portal_group: PortalGroupTag,
     route: Route,
+    caller: Caller,
 }
 
 impl TargetPolicy for Policy<'_> {
@@ -462,7 +469,7 @@ impl TargetPolicy for Policy<'_> {
                 topology
                     .targets
                     .get(target)
-                    .is_none_or(|own| own.logins.access.admit(identity.initiator, peer).is_some())
+                    .is_none_or(|own| own.logins.access.admit(identity.initiator, self.caller).is_some())
             }
         };
         if !is_allowed {
@@ -477,7 +484,7 @@ impl TargetPolicy for Policy<'_> {
             RequestedSession::Normal { target } => {
                 let topology = self.shared.topology();
                 let target = topology.target(target)?;
-                let admitted = target.logins.access.admit(identity.initiator, peer);
+                let admitted = target.logins.access.admit(identity.initiator, self.caller);
                 let (grant, authentication) = admitted.ok_or(LoginRefusal::AuthorizationFailure)?;
                 if !target.portal_groups.contains(self.portal_group) {
                     return Err(LoginRefusal::NotFound);

@@ -14,6 +14,7 @@ mod directory;
 mod dispatch;
 mod duplicates;
 mod lifecycle;
+mod local_user;
 mod login;
 pub mod logins;
 mod moves;

@@ -27,6 +27,7 @@ use crate::lun::unit::LunView;
 use crate::reactor::Reactor;
 use crate::session::{NewConnection, Session, TaskHandle, TaskResult};
 use crate::telemetry::counters::SessionCounters;
+use crate::topology::access::Caller;
 use crate::topology::access::Grant;
 use crate::topology::known_disks::{Savers, Scans};
 use crate::topology::view::View;
@@ -100,6 +101,14 @@ pub(crate) struct Origin {
     /// The address of its first connection.
     pub(crate) peer: SocketAddr,
     pub(crate) since: SystemTime,
+    /// See [`Caller::is_own_user`].
+    pub(crate) is_own_user: bool,
+}
+
+impl Origin {
+    pub(crate) const fn caller(&self) -> Caller {
+        Caller { address: self.peer.ip(), is_own_user: self.is_own_user }
+    }
 }
 
 /// The other end of a connection.
@@ -110,6 +119,8 @@ pub struct Peer {
     pub(crate) portal: SocketAddr,
     /// InitiatorAlias.
     pub alias: Option<String>,
+    /// See [`Caller::is_own_user`].
+    pub(crate) is_own_user: bool,
 }
 
 /// A handle through which other tasks signal a connection.
@@ -248,6 +259,18 @@ impl SessionHandle {
     pub(crate) fn peers(&self) -> Vec<IpAddr> {
         let peers = self.peers.lock();
         peers.iter().filter_map(Weak::upgrade).map(|peer| peer.address.ip()).collect()
+    }
+
+    /// Where its connections come from.
+    pub(crate) fn callers(&self) -> Vec<Caller> {
+        let peers = self.peers.lock();
+        let open = peers.iter().filter_map(Weak::upgrade);
+        open.map(|peer| Caller { address: peer.address.ip(), is_own_user: peer.is_own_user }).collect()
+    }
+
+    /// The CHAP users as which its connections have logged in.
+    pub(crate) fn users(&self) -> Vec<String> {
+        self.credentials.lock().iter().flatten().map(|user| user.name.clone()).collect()
     }
 
     /// The LUNs and rights of the session. Change them only under the topology lock.

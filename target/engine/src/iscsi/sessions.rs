@@ -1,6 +1,6 @@
 //! The sessions of a server: by nexus, by initiator port, by TSIH (RFC 7143 §4.4.3, §6.3.5).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::session::SessionHandle;
 use crate::device::NexusId;
+use crate::device::attachment::DiskId;
 use crate::store::known_disks::{Disks, KnownDisks};
 use crate::topology::known_disks::{AbsentNexuses, Savers, learn, name_of, node_name_of};
 
@@ -85,6 +86,16 @@ impl Sessions {
         using
     }
 
+    /// Each LUN number and disk that an initiator knows in one of its sessions with `target`.
+    pub(crate) fn known_in_sessions(&self, target: &IscsiName) -> BTreeMap<IscsiName, BTreeSet<(u16, u64)>> {
+        let present = self.tables.lock().by_key.clone();
+        let mut known = BTreeMap::<_, BTreeSet<_>>::new();
+        for ((initiator, _), session) in present.iter().filter(|((_, to), _)| to.name == *target) {
+            known.entry(initiator.name.clone()).or_default().extend(session.view.now().known_disks());
+        }
+        known
+    }
+
     /// Records the disks that initiators have used through another gateway; see [`learn`]. Only later logins
     /// are affected.
     pub(crate) fn learn(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
@@ -95,7 +106,7 @@ impl Sessions {
     }
 
     /// Lets the initiators that know the disk `old` use `new` without a rescan.
-    pub(crate) fn replace_disk(&self, old: u64, new: u64) {
+    pub(crate) fn replace_disk(&self, old: DiskId, new: DiskId) {
         self.tables.lock().absent.replace_disk(old, new);
         self.all().iter().for_each(|session| session.view.replace_disk(old, new));
     }

@@ -16,6 +16,7 @@ use super::trace::{Route, Tap};
 use super::transmit::TransmitBuffer;
 use crate::reactor::Socket;
 use crate::session::Session;
+use crate::topology::access::Caller;
 
 /// Maximum bytes read by one busy poll: a command with an 8 KiB write.
 const POLL_BYTES: usize = 48 + (8 << 10);
@@ -24,6 +25,7 @@ const POLL_BYTES: usize = 48 + (8 << 10);
 #[derive(Debug)]
 pub(super) struct Wire {
     pub(super) route: Route,
+    pub(super) caller: Caller,
     pub(super) socket: Socket,
     pub(super) framer: Framer,
     pub(super) out: TransmitBuffer,

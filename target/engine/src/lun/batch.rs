@@ -87,7 +87,7 @@ impl<'a> Batch<'a> {
     fn admit(unit: &'a Arc<Unit>, requests: &[(TaskId, MediaOp)], account: &Arc<Account>) -> Option<Self> {
         let backend = unit.backend.cached_io()?;
         // A write that must wait for the record of its initiator runs alone.
-        let is_recorded = LazyCell::new(|| !unit.lock().has_unrecorded_writer());
+        let is_recorded = LazyCell::new(|| !unit.lock().attachments().has_unrecorded_writer());
         let is_short = |op: &MediaOp| match op {
             MediaOp::Read { len, .. } => {
                 backend.takes_read(*len as usize) && claims::area_for(unit, op).is_none()

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use lunkeep_common::claim_format::{ClaimSupport, Layout};
 
+use super::attachments;
 use super::error::RequestError;
 use super::operations::read;
 use super::unit::Unit;
@@ -112,13 +113,12 @@ pub(super) async fn perform(
     performed.await.map_err(of_metadata)
 }
 
-/// Gives the LUN a new content ID. When the LUN's data is replaced, call this before initiators can access
-/// the new data. Blocks.
+/// Begins a new generation of the LUN's content, which ends its claims and the attachments of its writers. Call
+/// this before the data is replaced. Blocks.
 pub(crate) fn renew_content(unit: &Unit) -> Result<(), StoreError> {
     unit.forget_content("got other content");
     let _renewing = unit.renewing_content.lock();
     let id = renew_content_id(unit.config.reservations.store.claims())?;
     unit.lock().set_content_id(id);
-    unit.writers.clear();
-    Ok(())
+    attachments::replace_content(unit)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::backend::SwappableDisk;
 use crate::device::LogicalUnitConfig;
 use crate::image::Disk;
-use crate::store::unflushed::WriteCache;
+use crate::store::write_cache::WriteCache;
 use crate::store::{AlwaysOwner, AuditTrail, LunStateStore, MemoryState, Ownership, ParameterStore};
 
 /// The configuration of one logical unit.

@@ -314,7 +314,7 @@ impl Manager {
         if !goes_on {
             return Err(Stop::Ended);
         }
-        to.unit.writers.add(&self.origin.initiator.name);
+
         self.leg(to, leg).await.map_err(Stop::Destination)?;
         self.totals.bytes += len;
         Ok(())
@@ -406,6 +406,7 @@ impl Manager {
         let task = self.unit.context.internal_task();
         let unit = &operand.unit;
         let mut step = unit.lock().begin_copy_io(task, &operand.pass, leg);
+        unit.change_attachments(|_| ());
         let mut found = None;
         loop {
             step = match step {

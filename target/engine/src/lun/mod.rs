@@ -10,6 +10,7 @@
 //! session. This layer knows no iSCSI: results leave through [`unit::Transport`].
 
 mod admission;
+pub(crate) mod attachments;
 mod audit;
 pub(crate) mod batch;
 pub mod capture;
@@ -35,6 +36,5 @@ pub(crate) mod reports;
 pub(crate) mod request;
 pub(crate) mod reservations;
 pub(crate) mod throttle;
-pub(crate) mod unflushed;
+
 pub(crate) mod unit;
-pub(crate) mod writers;

@@ -11,7 +11,7 @@ use super::error::RequestError;
 use super::health::Io;
 use super::observed::monitored;
 use super::unit::Unit;
-use super::{admission, claims, eject, operations, unflushed};
+use super::{admission, attachments, claims, eject, operations};
 use crate::budget::Account;
 use crate::device::{MediaOp, MediaReply, TaskId};
 use crate::tasks;
@@ -66,11 +66,13 @@ pub(crate) async fn run(
             let result =
                 monitored(unit, io, || operations::perform(unit, task, op, admitted), proves_health).await;
             match result {
-                Ok(MediaReply::Done) if is_cached_write && unit.lock().has_unrecorded_writer() => {
-                    Box::pin(unflushed::record_writer(unit)).await.and(result)
+                Ok(MediaReply::Done)
+                    if io == Some(Io::Write) && unit.lock().attachments().has_unrecorded_writer() =>
+                {
+                    Box::pin(attachments::record_writer(unit, is_cached_write)).await.and(result)
                 }
                 Err(RequestError::Disk(_)) if io != Some(Io::Read) => {
-                    Box::pin(unflushed::save_in_time(unit)).await;
+                    Box::pin(attachments::save_in_time(unit)).await;
                     result
                 }
                 result => result,
@@ -117,6 +119,15 @@ fn eject_or_load(
     device.is_load(task).then(|| eject::prepare_load(unit).boxed())
 }
 
+/// Flushes without a command.
+async fn flush_for_hosts(unit: &Arc<Unit>) -> Result<(), RequestError> {
+    let number = unit.lock().begin_flush();
+    if run(unit, None, MediaOp::Flush, Instant::now(), None).await? == MediaReply::Done {
+        unit.lock().attachments_mut().end_flush(number);
+    }
+    Ok(())
+}
+
 /// Schedules a flush if the backend holds completed writes only in this process's memory. Killing the process
 /// would lose those writes silently, since the initiator's flush after reconnecting would succeed.
 fn schedule_background_flush(unit: &Arc<Unit>) {
@@ -129,10 +140,7 @@ fn schedule_background_flush(unit: &Arc<Unit>) {
         tokio::time::sleep(BACKGROUND_FLUSH_DELAY).await;
         let Some(unit) = unit.upgrade() else { return };
         let is_volatile = || async { unit.backend.is_volatile().await.unwrap_or(false) };
-        let flushed = match is_volatile().await {
-            true => run(&unit, None, MediaOp::Flush, Instant::now(), None).await.map(drop),
-            false => Ok(()),
-        };
+        let flushed = if is_volatile().await { flush_for_hosts(&unit).await } else { Ok(()) };
         unit.flush_scheduled.store(false, Ordering::Release);
         match flushed {
             // Flush again, since more writes completed during this flush.

@@ -17,18 +17,19 @@ use super::health::Health;
 use super::range_lock::RangeLock;
 use super::record_keeper::RecordKeeper;
 use super::throttle::Throttle;
-use super::writers::Writers;
+
 use crate::backend::changed_blocks::ChangedBlocks;
 use crate::backend::pool::Pool;
 use crate::backend::{self, Backend, IoEngine};
 use crate::budget::Owner;
+use crate::device::attachment::{AttachmentRecord, Attachments};
 use crate::device::{
     Aborted, AbortedTask, ChangeRefusal, Completion, DeviceType, Interrupted, LogicalUnit, NexusId, Resumed,
-    Step, TaskId, Unflushed,
+    Step, TaskId,
 };
 use crate::image::Disk;
 use crate::limits::{LONG_WRITES_MAX, UNIT_OPERATIONS_MAX};
-use crate::store::unflushed::WriteCache;
+use crate::store::write_cache::WriteCache;
 use crate::tasks;
 use crate::telemetry::counters::UnitCounters;
 use crate::telemetry::log_limit::LogLimit;
@@ -62,7 +63,7 @@ pub(crate) struct Unit {
     /// Orders ejects and loads, and limits them to one thread on a hung file system.
     pub(super) ejecting: tokio::sync::Mutex<()>,
     pub(crate) keeper: RecordKeeper,
-    pub(crate) writers: Arc<Writers>,
+
     pub(super) context: Arc<Context>,
     pub(super) transport: Weak<dyn Transport>,
     /// A separate queue for the state directory, which can hang independently of the image.
@@ -97,15 +98,22 @@ pub(crate) struct Unit {
     old_nodes: LogLimit,
 }
 
-/// The state of the module `unflushed`.
+/// The state of the module `attachments`.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     /// What was stored last. Locked during a save.
-    pub(super) saved: tokio::sync::Mutex<Option<(Unflushed, Option<WriteCache>)>>,
+    pub(super) saved: tokio::sync::Mutex<Option<SavedAttachments>>,
     /// Whether the last save has failed or is overdue. Writes then do not wait for another.
     pub(super) is_failing: AtomicBool,
-    /// Whether its task is running.
-    pub(super) is_running: AtomicBool,
+    /// Wakes its task.
+    pub(super) changes: watch::Sender<()>,
+}
+
+/// A record of attachments, and the cache that has its unflushed writes.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct SavedAttachments {
+    pub(super) record: AttachmentRecord,
+    pub(super) cache: Option<WriteCache>,
 }
 
 /// The logical units that a session sees, by LUN number.
@@ -190,7 +198,7 @@ impl Unit {
         config: Arc<UnitConfig>,
         metadata: Option<Arc<dyn Disk>>,
         keeper: RecordKeeper,
-        writers: Arc<Writers>,
+
         context: &Arc<Context>,
         transport: Weak<dyn Transport>,
     ) -> Self {
@@ -206,7 +214,6 @@ impl Unit {
             backend,
             metadata: metadata.map(|area| backend::open(&area, IoEngine::Threads, Pool::for_state(storage))),
             keeper,
-            writers,
             renewing_content: Mutex::default(),
             ejecting: tokio::sync::Mutex::default(),
             context: context.clone(),
@@ -299,6 +306,7 @@ impl Unit {
         // arrives afterwards cannot be waiting for a task that `change` ended.
         let has_dormant = unit.has_dormant();
         let rejected = unit.take_rejected_node();
+        self.pass_on_attachments(unit.attachments_mut());
         drop(unit);
         if let Some(initiator) = rejected
             && let Some(left_out) = self.old_nodes.admit(Instant::now())
@@ -314,6 +322,24 @@ impl Unit {
             self.resume(resumed);
         }
         result
+    }
+
+    /// Runs `change` on the attachments, and has their record stored in the background.
+    pub(crate) fn change_attachments<T>(&self, change: impl FnOnce(&mut Attachments) -> T) -> T {
+        let mut device = self.lock();
+        let result = change(device.attachments_mut());
+        self.pass_on_attachments(device.attachments_mut());
+        result
+    }
+
+    /// Tells the store and the recorder's task of any change. The device's lock keeps the changes in order.
+    fn pass_on_attachments(&self, attachments: &mut Attachments) {
+        if attachments.take_change() {
+            if let Some(store) = self.config.reservations.store.attachments() {
+                store.update(attachments.record());
+            }
+            self.recorder.changes.send_replace(());
+        }
     }
 
     /// Resumes unblocked SCSI tasks from a new tokio task. Resuming them inline would recurse deeply if many

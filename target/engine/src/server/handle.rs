@@ -9,6 +9,7 @@
 mod capture;
 mod claims;
 mod connections;
+mod explain;
 mod faults;
 mod health;
 mod io;
@@ -32,9 +33,10 @@ use crate::iscsi::session::SessionHandle;
 use crate::iscsi::shared::Shared;
 use crate::lun::claims::renew_content;
 use crate::lun::config::UnitConfig;
-use crate::lun::unflushed;
+
 use crate::lun::unit::{InterruptedCommands, Transport as _, Unit, Waits};
-use crate::lun::{eject, gateway, reservations};
+use crate::lun::{attachments, eject, gateway, reservations};
+use crate::refusal::Explain as _;
 use crate::store::{PortNumbers, TooManyPorts};
 use crate::tasks;
 use crate::telemetry::events::EventKind;
@@ -49,7 +51,7 @@ pub use faults::{FaultError, PowerCut};
 pub use io::{IoStatus, MemoryStatus};
 pub use sessions::{LoggedOut, RemovedTarget, SessionSelector};
 pub use settings::TargetSettings;
-pub use settings::{Excluded, SessionPolicy};
+pub use settings::{AccessForecast, Excluded, SessionPolicy};
 pub use status::{LunStatus, ServerTotals, SessionStatus, TargetStatus};
 
 /// Inspects and reconfigures a running server. Cheap to clone. It keeps the server's state alive, but not its
@@ -72,7 +74,7 @@ pub enum ChangeError {
     #[error(transparent)]
     Refused(#[from] StartError),
     /// The logical unit's current state does not allow the change.
-    #[error("target {target}, LUN {number}: {refusal}")]
+    #[error("{}", self.explain())]
     Unit {
         /// The target.
         target: IscsiName,
@@ -82,11 +84,7 @@ pub enum ChangeError {
         refusal: ChangeRefusal,
     },
     /// Initiators that are logged in have written to the content that would be replaced.
-    #[error(
-        "target {target}, LUN {number}: it was written by {}, still logged in; end its claim there, or unmount it \
-         and log out, or use --force",
-        writers::list(nodes)
-    )]
+    #[error("{}", self.explain())]
     InUse {
         /// The target.
         target: IscsiName,
@@ -413,10 +411,9 @@ impl ServerHandle {
         let change_lock = self.shared.changes.lock().await;
         let unit = self.unit(target, number)?;
         let is_checked = change == MediumChange::Replaced { force: false };
-        let writers =
-            (is_checked || change == MediumChange::Loaded).then(|| self.writers(target, number, &unit));
-        let refuse_writers = || writers.as_ref().filter(|_| is_checked).map_or(Ok(()), writers::Check::run);
-        refuse_writers()?;
+        if is_checked {
+            self.refuse_writers_of(target, number, &unit)?;
+        }
         let InterruptedCommands { refused, finishing, resumed, answer } = unit
             .interrupt(|unit| unit.begin_change(change))
             .map_err(|refusal| ChangeError::Unit { target: target.clone(), number, refusal })?;
@@ -427,7 +424,9 @@ impl ServerHandle {
         answer_all(&self.shared, &refused, &answer);
         resume_all(resumed);
         // Check again, now that no further write is admitted.
-        refuse_writers()?;
+        if is_checked {
+            self.refuse_writers_of(target, number, &unit)?;
+        }
         let waited = self.shared.settings.drain_timeout;
         let finished = async {
             for left in finishing {
@@ -439,11 +438,7 @@ impl ServerHandle {
             return Err(ChangeError::Busy { target: target.clone(), number, waited });
         }
         // Nothing in the record may refer to files that `work` replaces. If the flush hangs, `work` reports that.
-        drop(tokio::time::timeout(waited, unflushed::flush_and_forget(&unit)).await);
-        let excluded = writers.map(|writers| writers.exclude_absent(&unit)).unwrap_or_default();
-        if !excluded.is_empty() {
-            drop(tokio::time::timeout(waited, unflushed::save(&unit)).await);
-        }
+        drop(tokio::time::timeout(waited, attachments::flush_and_settle(&unit)).await);
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
         // The blocking task owns the guard, so the change stays active until `work` finishes, even if this
         // future is dropped.
@@ -456,10 +451,7 @@ impl ServerHandle {
             }
             let renewed = if replaces_content { renew_content(&unit) } else { Ok(()) };
             let result = renewed.map_err(|error| error.to_string()).and_then(|()| work(&*unit.config.disk));
-            // The writers are still listed if `work` has failed before it touched the content.
-            for name in unit.writers.names().intersection(&excluded).filter(|_| result.is_err()) {
-                unit.lock().clear_lost_writes(name);
-            }
+
             let shape = result.is_ok().then(|| shape_of(unit.backend.geometry()));
             let ended = guard.end(shape);
             (result, ended)
@@ -496,18 +488,19 @@ impl ServerHandle {
         let unit = self.unit(target, number)?;
         let refused = |refusal| ChangeError::Unit { target: target.clone(), number, refusal };
         let failed = |reason: String| ChangeError::Work { target: target.clone(), number, reason };
-        let writers = self.writers(target, number, &unit);
+        let writers = self.writer_check(target, number, &unit);
         {
             let mut device = unit.lock();
-            // tgt takes any LUN offline, even under its writers, so `tgtd` refuses only to load another medium.
-            let is_tgtd = unit.config.reservations.store.medium().is_some();
-            if !force && !is_tgtd && device.config().removable {
-                writers.run()?;
-            }
-            if is_tgtd { device.take_offline(force) } else { device.eject(force) }.map_err(refused)?;
+            writers::may_eject(&unit, &device, &writers, force)?;
+            device.take_offline(force).map_err(refused)?;
         }
         if force {
-            unit.writers.clear();
+            // The operator has accepted that these hosts go on with the next medium.
+            unit.change_attachments(|attachments| {
+                for name in attachments.present_writers() {
+                    attachments.detach(&name);
+                }
+            });
         }
         drop(change_lock);
         let disk = unit.config.disk.clone();

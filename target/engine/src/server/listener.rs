@@ -1,7 +1,7 @@
 //! Listening sockets, and the file descriptors that their connections may use.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 
@@ -19,11 +19,28 @@ const HEADROOM: u64 = 32;
 const CLOSE_STEPS: usize = 200;
 const CLOSE_PAUSE: Duration = Duration::from_millis(1);
 
-/// Binds an address. IPv6 sockets are IPv6-only, so that both families can listen on the same port.
+/// Listens on an address. IPv6 sockets are IPv6-only, so that both families can listen on the same port.
 ///
 /// # Errors
 /// Returns the operating system's error, such as "address in use".
 pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = bound_socket(address)?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+/// Fails if the server could not listen on `address` now.
+pub fn check_address(address: SocketAddr) -> io::Result<()> {
+    bound_socket(address).map(drop)
+}
+
+/// Whether this host lacks the IP address of `address` for now.
+pub fn is_address_missing(mut address: SocketAddr) -> bool {
+    address.set_port(0);
+    UdpSocket::bind(address).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+}
+
+fn bound_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
@@ -31,9 +48,13 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     // Let a restarted server bind without waiting for the previous run's connections to time out.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
+    // A dead card or a late link must not take the other portals with it. With IP_FREEBIND, the socket gets
+    // connections as soon as the address appears (ip(7)).
+    if is_address_missing(address) {
+        if address.is_ipv6() { socket.set_freebind_v6(true) } else { socket.set_freebind_v4(true) }?;
+    }
     socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
+    Ok(socket)
 }
 
 /// If `stream` has a descriptor in the reserved [`HEADROOM`], calls `displace` to evict a connection and

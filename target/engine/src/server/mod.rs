@@ -5,13 +5,15 @@ mod handle;
 mod listener;
 mod run;
 
+#[doc(hidden)]
+pub use handle::{AccessForecast, Excluded, HoldError, LunToCapture, SessionPolicy};
 pub use handle::{
     ChangeError, FaultError, IoStatus, LoggedOut, LunStatus, MemoryStatus, PowerCut, Remaining, RemovedLun,
     RemovedTarget, ServerHandle, ServerTotals, SessionSelector, SessionStatus, TargetSettings, TargetStatus,
     shape_of,
 };
 #[doc(hidden)]
-pub use handle::{Excluded, HoldError, LunToCapture, SessionPolicy};
+pub use listener::{check_address, is_address_missing};
 pub use run::{Server, ShutdownReport};
 
 #[doc(inline)]

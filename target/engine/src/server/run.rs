@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::name::PortalGroupTag;
+use lunkeep_host::descriptors;
 use tokio::net::TcpListener;
 
 use super::config::{IoConfig, PortalConfig, ServerConfig};
@@ -19,7 +20,6 @@ use crate::limits::MEMORY_BUDGET_MIN;
 use crate::limits::TASKS_NEEDED;
 use crate::lun::context::Context;
 use crate::lun::gateway;
-use crate::store::files::descriptors;
 use crate::tasks;
 use crate::topology::Topology;
 use crate::topology::error::StartError;

@@ -9,15 +9,14 @@
 //! takes effect.
 
 use std::collections::BTreeMap;
-use std::fs::OpenOptions;
 use std::io::{self, BufRead, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use lunkeep_host::descriptors::with_file;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::files::descriptors::with_file;
 use super::files::followed::FollowedFiles;
 use crate::device::reservation::Holder;
 use crate::device::{FenceFailure, Nexus, ReservationEvent};
@@ -114,7 +113,7 @@ impl AuditTrail {
             // Remove a partial line, as left by a full disk, so that it does not corrupt the next one.
             file.write_all(&line).inspect_err(|_| drop(file.set_len(end)))
         };
-        with_file(|| OpenOptions::new().append(true).create(true).open(&*path), append)
+        with_file(|| super::modes::creating(&path).append(true).open(&*path), append)
     }
 }
 

@@ -115,6 +115,13 @@ impl FileClaims {
         }
     }
 
+    /// Makes the next [`Self::start`] generate a new content identifier. This needs no free space.
+    pub(super) fn end(&self) -> Result<(), StoreError> {
+        let path = self.folder.join(CONTENT);
+        self.files.remove(&path).map_err(StoreError::host("remove", &path))?;
+        record::sync_folder_of(&self.files, &path)
+    }
+
     /// Records that the current content identifier belongs to the file `image`. If `image` is `None` or
     /// saving fails, the LUN gets a new identifier when it is next opened.
     pub(super) fn bind(&self, image: Option<ImageId>) {

@@ -1,19 +1,20 @@
 //! The file operations that persistent state needs, as a trait, so that tests can substitute a file system
 //! that loses unsynced changes.
 
-pub mod descriptors;
 pub mod followed;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use rustix::fs::{
-    Access, AtFlags, CWD, IFlags, RenameFlags, accessat, ioctl_getflags, ioctl_setflags, renameat_with,
-};
+use lunkeep_host::descriptors::with_file;
+use lunkeep_host::replace::Backup;
+use rustix::fs::{CWD, IFlags, RenameFlags, ioctl_getflags, ioctl_setflags, renameat_with};
 
-use self::descriptors::with_file;
 use crate::limits::STATE_FILE_LEN_MAX;
+
+/// Where a record is while it is replaced.
+pub(super) const RECORD_BACKUP: Backup = Backup::with_suffix(".old");
 
 /// File and directory operations. A file's content is durable only after the file is synced, and its name
 /// only after its directory is.
@@ -76,22 +77,6 @@ pub trait Files {
     fn sync_folder(&self, path: &Path) -> io::Result<()>;
 }
 
-/// Checks that this process can create files in `folder`.
-///
-/// # Errors
-/// Fails if the directory is missing or not writable.
-pub fn can_make_files_in(folder: &Path) -> io::Result<()> {
-    Ok(accessat(CWD, folder, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS)?)
-}
-
-/// Checks that this process can write to `file`.
-///
-/// # Errors
-/// Fails if the file is missing or not writable.
-pub fn can_write(file: &Path) -> io::Result<()> {
-    Ok(accessat(CWD, file, Access::WRITE_OK, AtFlags::EACCESS)?)
-}
-
 /// The real file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HostFiles;
@@ -100,7 +85,7 @@ impl Files for HostFiles {
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         let mut bytes = Vec::new();
         match with_file(
-            || super::replace::open_record(path),
+            || RECORD_BACKUP.open(path),
             |file| file.take(STATE_FILE_LEN_MAX + 1).read_to_end(&mut bytes),
         ) {
             Ok(_) => {}
@@ -117,12 +102,15 @@ impl Files for HostFiles {
     }
 
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        with_file(|| File::create(path), |mut file| file.write_all(bytes))
+        with_file(
+            || super::modes::creating(path).write(true).truncate(true).open(path),
+            |mut file| file.write_all(bytes),
+        )
     }
 
     fn write_reusable(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         with_file(
-            || File::create(path),
+            || super::modes::creating(path).write(true).truncate(true).open(path),
             |mut file| {
                 // Btrfs needs new space for every overwrite, unless NOCOW is set while the file is empty.
                 // Other file systems reject the flag.
@@ -142,7 +130,7 @@ impl Files for HostFiles {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        super::replace::rename_record(from, to)
+        RECORD_BACKUP.rename(from, to)
     }
 
     fn exchange(&self, one: &Path, other: &Path) -> io::Result<()> {
@@ -150,13 +138,24 @@ impl Files for HostFiles {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        match super::replace::remove_record(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        RECORD_BACKUP.remove(path)
     }
 
     fn sync_folder(&self, path: &Path) -> io::Result<()> {
         with_file(|| File::open(path), |folder| folder.sync_all())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The kernel can sync neither of these (EINVAL in fsync(2)), so the errors show that it was asked.
+    #[test]
+    fn syncs_reach_the_kernel_and_return_its_errors() {
+        let of_file = HostFiles.sync_file(Path::new("/dev/null")).unwrap_err();
+        assert_eq!(of_file.kind(), io::ErrorKind::InvalidInput);
+        let of_folder = HostFiles.sync_folder(Path::new("/proc")).unwrap_err();
+        assert_eq!(of_folder.kind(), io::ErrorKind::InvalidInput);
     }
 }

@@ -11,13 +11,14 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use lunkeep_host::descriptors::with_file;
 use serde::{Deserialize, Serialize};
 
 use super::error::StoreError;
 use super::files::HostFiles;
-use super::files::descriptors::with_file;
+use super::files::RECORD_BACKUP;
 use super::record::{self, Record};
-use super::replace::open_record;
+pub use crate::device::attachment::Disks;
 
 /// How many files of other addresses a directory keeps.
 const PAST_FILES_MAX: usize = 16;
@@ -27,9 +28,6 @@ const FILE_LEN_MAX: u64 = 256 << 20;
 
 /// Ends a record. Other closing braces are indented.
 const RECORD_END: &str = "\n}\n";
-
-/// Maps each LUN number to an 8-byte fingerprint of its disk, which covers the NAA designator and block size.
-pub type Disks = BTreeMap<u16, u64>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -75,7 +73,7 @@ impl KnownDisks {
 
     pub fn load(path: &Path) -> Result<Self, StoreError> {
         let mut bytes = Vec::new();
-        match with_file(|| open_record(path), |file| file.take(FILE_LEN_MAX).read_to_end(&mut bytes)) {
+        match with_file(|| RECORD_BACKUP.open(path), |file| file.take(FILE_LEN_MAX).read_to_end(&mut bytes)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self::default()),
             read => read.map_err(StoreError::host("read", path))?,
         };

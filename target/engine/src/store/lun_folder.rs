@@ -1,34 +1,41 @@
 //! The state directory of one LUN: its location, its lock and its records.
 
-use std::fs::{File, Metadata, OpenOptions, TryLockError};
+use std::fs::DirBuilder;
+use std::fs::{File, Metadata, TryLockError};
 use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use lunkeep_host::replace::with_suffix;
 use parking_lot::Mutex;
 
-pub use self::aside::{Keep, aside_places};
+pub use self::aside::{Keep, Vacated, aside_places};
 pub use self::location::{StateLocation, beside, has_place_beside, stands_alone};
 use self::migration::follow;
 use self::moves::Locked;
 pub use self::place::is_same;
 use self::place::{Found, StatePaths};
+use super::attachments::AttachmentStore;
 use super::audit::AuditTrail;
 use super::claims::{FileClaims, ImageId};
 use super::error::StoreError;
 use super::files::followed::FollowedFiles;
 use super::files::{Files, HostFiles};
+use super::folder_lock::FolderLock;
 use super::identity::{LunIdentity, LunNumbers, Naa, SectorSize, ServedImage, TargetName};
 use super::identity_lock::IdentityLock;
 use super::latest::Latest;
 use super::lun_state::{LunStateError, LunStateStore as _};
+use super::modes;
 use super::parameters::FileParameters;
 use super::ports::{KeptPorts, PortNumbers};
 use super::record;
 use super::reservations::{self, FileState};
 use crate::device::reservation::Record;
 use crate::image::{Access, raw};
+use crate::refusal::{Code, Refusal};
 
 mod aside;
 mod copy;
@@ -58,7 +65,8 @@ const DEPARTURE: &str = "departure.json";
 const ARRIVAL: &str = "arrival.json";
 /// Marker for state that was created for read-only serving.
 const READER: &str = "reader";
-/// Marker file in a state directory that `backup restore` created with the original LUN's identity.
+/// Marker file in a state directory that `backup restore` created with the original LUN's identity. It has a
+/// random number.
 const RESTORED: &str = "restored";
 /// A file in the state of a copied disk, with the path of its original.
 const ORIGINAL: &str = "original";
@@ -103,9 +111,31 @@ impl StoredState {
         Self::load(follow(&HostFiles, folder).ok()??).ok()
     }
 
+    /// The record of the hosts that have written. The caller must have locked the image.
+    pub fn attachments(&self) -> AttachmentStore {
+        AttachmentStore::new(FollowedFiles::FIXED, &self.folder)
+    }
+
+    /// Begins a new generation of the disk's content, as a server does before it replaces the data. The caller must
+    /// have locked the image.
+    pub fn replace_content(&self) -> Result<(), StoreError> {
+        replace_content(&self.folder, self.identity.naa)
+    }
+
+    /// Whether its reservation shows that a host is using the disk, or cannot be read.
+    pub fn is_reserved(&self) -> bool {
+        let loaded = FileState::new(reservations::file_in(&self.folder), self.identity.naa).load();
+        !loaded.is_ok_and(|(record, _)| !record.is_in_use())
+    }
+
     pub fn has_registrations(&self) -> bool {
         has_registrations(&self.folder, self.identity.naa)
     }
+}
+
+fn replace_content(folder: &Path, naa: Naa) -> Result<(), StoreError> {
+    AttachmentStore::new(FollowedFiles::FIXED, folder).replace_content()?;
+    FileClaims::new(FollowedFiles::FIXED, folder, naa).end()
 }
 
 fn has_registrations(folder: &Path, naa: Naa) -> bool {
@@ -120,13 +150,13 @@ pub struct LunFolder {
     identity: Latest<LunIdentity>,
     access: Access,
     /// The last is this directory's lock. Any other is that of a directory which the state is leaving.
-    locks: Mutex<Vec<Arc<File>>>,
+    locks: Mutex<Vec<Arc<FolderLock>>>,
     identity_locks: Arc<Mutex<Vec<IdentityLock>>>,
     files: FollowedFiles,
 }
 
 impl LunFolder {
-    fn new(path: PathBuf, identity: LunIdentity, access: Access, lock: File) -> Self {
+    fn new(path: PathBuf, identity: LunIdentity, access: Access, lock: FolderLock) -> Self {
         let lock = Arc::new(lock);
         Self {
             path: path.into(),
@@ -371,10 +401,20 @@ impl LunFolder {
         self.files.moved_to().or_else(|| self.path.canonicalize().ok()).unwrap_or_else(|| self.path.clone())
     }
 
+    /// As [`StoredState::replace_content`], for a LUN that is not served yet.
+    #[doc(hidden)]
+    pub fn replace_content(&self) -> Result<(), StoreError> {
+        replace_content(&self.path, self.identity.naa)
+    }
+
     /// The store for the LUN's reservations.
     #[must_use]
     pub fn reservations(&self) -> FileState {
-        FileState::in_folder(self.files.clone(), &self.path, self.identity.naa)
+        let mut store = FileState::in_folder(self.files.clone(), &self.path, self.identity.naa);
+        // The marker of an earlier release is empty.
+        let marker = self.files.read(&self.path.join(RESTORED)).ok().flatten().unwrap_or_default();
+        store.restore_id = String::from_utf8_lossy(&marker).trim().parse().unwrap_or(0);
+        store
     }
 
     /// The store for the LUN's saved mode pages and other parameters.
@@ -474,13 +514,6 @@ impl Settled {
     }
 }
 
-/// `path` with `suffix` after its last component.
-pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut text = path.as_os_str().to_owned();
-    text.push(suffix);
-    text.into()
-}
-
 /// Creates a directory and its missing ancestors, durably.
 pub fn make_folder(files: &impl Files, path: &Path) -> Result<(), StoreError> {
     if make_unsynced_folder(files, path)? { copy::sync(files, above(path)) } else { Ok(()) }
@@ -492,7 +525,7 @@ fn make_unsynced_folder(files: &impl Files, path: &Path) -> Result<bool, StoreEr
         return Ok(false);
     }
     make_folder(files, above(path))?;
-    match std::fs::create_dir(path) {
+    match DirBuilder::new().mode(modes::of_new_folder(above(path))).create(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => Ok(true),
         made => made.map(|()| true).map_err(StoreError::host("create the state directory", path)),
     }
@@ -502,23 +535,38 @@ fn above(path: &Path) -> &Path {
     path.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-fn lock(folder: &Path, image: &Path) -> Result<File, StoreError> {
+fn lock(folder: &Path, image: &Path) -> Result<FolderLock, StoreError> {
     let path = folder.join(LOCK);
-    let file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(&path)
-        .map_err(StoreError::host("open", &path))?;
+    modes::follow_image(folder, image);
+    let file = modes::creating(&path).write(true).open(&path).map_err(StoreError::host("open", &path))?;
     let key = |found: Metadata| (found.dev(), found.ino());
     let is_there = || file.metadata().ok().map(key) == path.metadata().ok().map(key);
     match file.try_lock() {
         // Check that the lock file is still at `path`, because the previous lock holder may have renamed the
         // directory.
-        Ok(()) if is_there() => Ok(file),
+        Ok(()) if is_there() => Ok(FolderLock(file)),
         Ok(()) | Err(TryLockError::WouldBlock) => Err(StoreError::InUse { image: image.into(), lock: path }),
         Err(TryLockError::Error(error)) => Err(StoreError::host("lock", &path)(error)),
     }
+}
+
+/// What follows `.lunkeep-` in the names of the files that Lunkeep keeps beside an image.
+const OWN_KINDS: [&str; 7] = ["snapshots", "reserve", "old-", "new", "open-", "partial-", "deleting"];
+
+/// Fails if Lunkeep uses the name `path` for files of its own, which it replaces and deletes without asking.
+#[doc(hidden)]
+pub fn refuse_reserved_name(path: &Path) -> Result<(), Refusal> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let is_reserved = [".lunkeep", ".lunkeep.old"].iter().any(|end| name.ends_with(end))
+        || OWN_KINDS.iter().any(|kind| name.contains(&format!(".lunkeep-{kind}")));
+    let is_in_state = path.with_file_name(IDENTITY).exists() && path.with_file_name(LOCK).exists();
+    let cause = match (is_reserved, is_in_state) {
+        (true, _) => "has a name that Lunkeep uses for its own files",
+        (false, true) => "is in the state directory of a disk",
+        (false, false) => return Ok(()),
+    };
+    Err(Refusal::new(Code::ReservedName, format_args!("{} {cause}", path.display()))
+        .advise("choose another name"))
 }
 
 #[cfg(test)]

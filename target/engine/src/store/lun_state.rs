@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 
 use super::claims::{ClaimStore, MemoryClaims};
 use super::error::StoreError;
-use super::unflushed::UnflushedStore;
+
+use super::attachments::AttachmentStore;
 use crate::device::reservation::Record;
 use crate::device::{AccessState, PortGroup, RemoteChange};
 
@@ -161,10 +162,17 @@ pub trait LunStateStore: Debug + Send + Sync {
         None
     }
 
-    /// The record of the initiators with unflushed writes. With `None`, a loss of such writes is not reported.
+    /// The record of the hosts that have written. With `None`, a loss of unflushed writes is not reported.
     #[doc(hidden)]
-    fn unflushed(&self) -> Option<&UnflushedStore> {
+    fn attachments(&self) -> Option<&AttachmentStore> {
         None
+    }
+
+    /// Tells a disk that was restored with its state from the original, whose writers are unknown. Zero for any
+    /// other disk. Must not block.
+    #[doc(hidden)]
+    fn restore_id(&self) -> u64 {
+        0
     }
 
     /// In `tgtd` mode, an identifier of the image file. It changes when a different file inherits this LUN's

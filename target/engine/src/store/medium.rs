@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::claims::{ClaimStore, ImageId};
 use super::lun_state::{LunStateError, LunStateStore, Version};
-use super::unflushed::UnflushedStore;
+
+use super::attachments::AttachmentStore;
 use crate::device::reservation::Record;
 
 /// The store of a `tgtd` LUN. Initiators identify such a LUN by target ID and LUN number, so a replaced file
@@ -41,8 +42,8 @@ impl LunStateStore for MediumState {
         self.store.claims()
     }
 
-    fn unflushed(&self) -> Option<&UnflushedStore> {
-        self.store.unflushed()
+    fn attachments(&self) -> Option<&AttachmentStore> {
+        self.store.attachments()
     }
 
     fn medium(&self) -> Option<u64> {

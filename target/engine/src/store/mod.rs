@@ -20,6 +20,8 @@
 //! refer to.
 
 #[doc(hidden)]
+pub mod attachments;
+#[doc(hidden)]
 pub mod audit;
 #[doc(hidden)]
 pub mod backing;
@@ -33,6 +35,7 @@ pub mod claims;
 pub mod error;
 #[doc(hidden)]
 pub mod files;
+mod folder_lock;
 #[doc(hidden)]
 pub mod identity;
 #[doc(hidden)]
@@ -48,6 +51,7 @@ pub mod lun_state;
 #[doc(hidden)]
 pub mod medium;
 mod metadata_area;
+mod modes;
 #[doc(hidden)]
 pub mod mounts;
 pub(crate) mod nbd_writes;
@@ -57,8 +61,7 @@ pub mod parameters;
 pub mod ports;
 #[doc(hidden)]
 pub mod record;
-#[doc(hidden)]
-pub mod replace;
+
 #[doc(hidden)]
 pub mod reservations;
 #[doc(hidden)]
@@ -70,7 +73,7 @@ pub mod snapshots;
 #[doc(hidden)]
 pub mod stat;
 #[doc(hidden)]
-pub mod unflushed;
+pub mod write_cache;
 
 pub use audit::AuditTrail;
 pub use claims::ClaimStore;

@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use lunkeep_host::{Answer, boot};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -55,10 +56,11 @@ impl Record for Kept {
     const VERSION: u32 = 1;
 }
 
-/// The previous connection, if it may have left writes unanswered. `boot` is the current boot.
-pub(crate) fn unanswered(path: &Path, boot: &str) -> io::Result<Option<Peer>> {
+/// The previous connection, if it may have left writes unanswered.
+pub(crate) fn unanswered(path: &Path) -> io::Result<Option<Peer>> {
     let is_unanswered = |it: &Kept| {
-        it.writes == Writes::Unanswered || (it.writes == Writes::Answered && it.peer.boot != boot)
+        it.writes == Writes::Unanswered
+            || (it.writes == Writes::Answered && boot::has_rebooted_since(&it.peer.boot) != Answer::No)
     };
     match record::load::<Kept>(&HostFiles, path) {
         Err(StoreError::Damaged { .. }) => Ok(Some(Peer::default())),
@@ -134,7 +136,7 @@ mod tests {
     #[test]
     fn record_of_version_1_is_read() {
         let path = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/nbd-writes-1.json"));
-        let peer = unanswered(path, "first").unwrap().unwrap();
+        let peer = unanswered(path).unwrap().unwrap();
         assert_eq!((&*peer.boot, peer.namespace, &peer.sockets[..]), ("first", 7, &[8, 9][..]));
         assert!(peer.is_local && peer.is_exclusive);
     }
@@ -143,10 +145,17 @@ mod tests {
     fn answers_of_a_remote_server_count_after_a_reboot_only_after_a_pause() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.writes");
-        let record = WriteRecord::begin(&path, Peer { boot: "first".into(), ..Peer::default() }).unwrap();
+        let this_boot = boot::current().unwrap();
+        let records = [(this_boot, path.clone()), (uuid::Uuid::max(), folder.path().join("b.writes"))].map(
+            |(boot, path)| {
+                WriteRecord::begin(&path, Peer { boot: boot.to_string(), ..Peer::default() }).unwrap()
+            },
+        );
         let after = |change, pause| {
-            record.count(change, pause).unwrap();
-            ["first", "second"].map(|boot| unanswered(&path, boot).unwrap().is_some())
+            records.each_ref().map(|record| {
+                record.count(change, pause).unwrap();
+                unanswered(&record.path).unwrap().is_some()
+            })
         };
         assert_eq!(after(0, Duration::MAX), [false, false]);
         assert_eq!(after(2, Duration::MAX), [true, true]);
@@ -154,6 +163,6 @@ mod tests {
         assert_eq!(after(-1, Duration::MAX), [false, true]);
         assert_eq!(after(0, Duration::ZERO), [false, false]);
         std::fs::write(&path, "torn").unwrap();
-        assert!(unanswered(&path, "first").unwrap().is_some());
+        assert!(unanswered(&path).unwrap().is_some());
     }
 }

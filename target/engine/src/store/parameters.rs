@@ -1,22 +1,15 @@
-//! Stores a LUN's saved mode parameters, its identifying information, whether an erase was in progress, and
-//! which initiators have written to it.
+//! Stores a LUN's saved mode parameters, its identifying information, and whether an erase was in progress.
 
-use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::path::PathBuf;
 
-use lunkeep_common::name::IscsiName;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::error::StoreError;
-use super::files::Files as _;
 use super::files::followed::FollowedFiles;
 use super::record::{self, Record};
 use crate::device::{EraseKind, ModeParameters, SavedParameters};
-
-/// The names of the initiators that have written to the LUN, one to a line.
-const WRITERS: &str = "writers";
 
 /// Stores the parameters of one logical unit.
 pub trait ParameterStore: Debug + Send + Sync {
@@ -31,18 +24,6 @@ pub trait ParameterStore: Debug + Send + Sync {
     /// # Errors
     /// Fails if they cannot be written. Either the old or the new ones are then stored.
     fn save(&self, parameters: &SavedParameters) -> Result<(), StoreError>;
-
-    /// Loads the initiators that have written to the LUN and have not logged out since. Blocks.
-    #[doc(hidden)]
-    fn load_writers(&self) -> Result<BTreeSet<IscsiName>, StoreError> {
-        Ok(BTreeSet::new())
-    }
-
-    /// Replaces those initiators. Blocks.
-    #[doc(hidden)]
-    fn save_writers(&self, _names: &BTreeSet<IscsiName>) -> Result<(), StoreError> {
-        Ok(())
-    }
 }
 
 /// A parameter store in memory only.
@@ -87,25 +68,6 @@ impl ParameterStore for FileParameters {
 
     fn save(&self, parameters: &SavedParameters) -> Result<(), StoreError> {
         record::save(&self.files, &self.path, &Kept::from(parameters))
-    }
-
-    fn load_writers(&self) -> Result<BTreeSet<IscsiName>, StoreError> {
-        let path = self.path.with_file_name(WRITERS);
-        let bytes = self.files.read(&path).map_err(StoreError::host("read", &path))?.unwrap_or_default();
-        Ok(String::from_utf8_lossy(&bytes).lines().filter_map(|name| IscsiName::foreign(name).ok()).collect())
-    }
-
-    fn save_writers(&self, names: &BTreeSet<IscsiName>) -> Result<(), StoreError> {
-        let path = self.path.with_file_name(WRITERS);
-        if names.is_empty() {
-            return self.files.remove(&path).map_err(StoreError::host("remove", &path));
-        }
-        // Write in place: a record would become visible only after its sync, too late for a process that is
-        // killed just after the initiator's write.
-        let text = names.iter().flat_map(|name| [name.as_str(), "\n"]).collect::<String>();
-        let written = self.files.write(&path, text.as_bytes()).and_then(|()| self.files.sync_file(&path));
-        written.map_err(StoreError::host("write", &path))?;
-        record::sync_folder_of(&self.files, &path)
     }
 }
 

@@ -18,7 +18,8 @@ use super::files::followed::FollowedFiles;
 use super::identity::Naa;
 use super::lun_state::{LunStateError, LunStateStore, Version};
 use super::record::{self, Replacer};
-use super::unflushed::UnflushedStore;
+
+use super::attachments::AttachmentStore;
 use crate::device::Nexus;
 use crate::device::reservation::{Holder, Record, Registration, Reservation};
 
@@ -30,7 +31,9 @@ pub(super) const MARKER: &str = "has-reservations";
 pub struct FileState {
     record: Mutex<RecordFile<FollowedFiles>>,
     claims: Option<FileClaims>,
-    unflushed: Option<UnflushedStore>,
+    attachments: Option<AttachmentStore>,
+    /// See [`LunStateStore::restore_id`].
+    pub(super) restore_id: u64,
 }
 
 impl FileState {
@@ -40,16 +43,17 @@ impl FileState {
         Self {
             record: Mutex::new(RecordFile::new(FollowedFiles::FIXED, path, naa)),
             claims: None,
-            unflushed: None,
+            attachments: None,
+            restore_id: 0,
         }
     }
 
     /// Creates the store in a LUN's state directory. It also holds the claims' metadata and the record of
-    /// unflushed writes.
+    /// attachments.
     pub(super) fn in_folder(files: FollowedFiles, folder: &Path, naa: Naa) -> Self {
         let record = Mutex::new(RecordFile::new(files.clone(), file_in(folder), naa));
-        let unflushed = Some(UnflushedStore::new(files.clone(), folder));
-        Self { record, claims: Some(FileClaims::new(files, folder, naa)), unflushed }
+        let attachments = Some(AttachmentStore::new(files.clone(), folder));
+        Self { record, claims: Some(FileClaims::new(files, folder, naa)), attachments, restore_id: 0 }
     }
 
     /// Whether the record has registrations, has lost them, or cannot be read.
@@ -95,8 +99,12 @@ impl LunStateStore for FileState {
         Some(self.claims.as_ref()?)
     }
 
-    fn unflushed(&self) -> Option<&UnflushedStore> {
-        self.unflushed.as_ref()
+    fn attachments(&self) -> Option<&AttachmentStore> {
+        self.attachments.as_ref()
+    }
+
+    fn restore_id(&self) -> u64 {
+        self.restore_id
     }
 }
 

@@ -4,8 +4,10 @@
 //! and because it is needed when a crash has left no file under the image's name.
 
 use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
+use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
 use lunkeep_common::text::shell;
@@ -19,6 +21,10 @@ const SUFFIX: &str = ".lunkeep-snapshots";
 
 /// The lowest transaction ID. Release 0.1.2 stores smaller numbers in `Catalog::committed` for another purpose.
 pub const FIRST_TRANSACTION: u64 = 1 << 32;
+
+/// The [`Entry::set`] of a snapshot that `image snapshot` took. It belongs to no transaction, and the `image` commands
+/// may merge into it.
+pub const OFFLINE: u64 = FIRST_TRANSACTION - 1;
 
 /// The [`Entry::luns`] of a snapshot that `ctl lun clone` took of its source. Its name cannot tell, because users may
 /// choose the same.
@@ -44,7 +50,7 @@ impl Record for Catalog {
 #[serde(deny_unknown_fields)]
 pub struct Entry {
     pub name: String,
-    /// The ID of the transaction that created the snapshot; 0 for a snapshot of this image alone.
+    /// The ID of the transaction that created the snapshot; 0 for a file that was only found under a snapshot's name.
     pub set: u64,
     /// The number of LUNs that were snapshotted together, or [`FOR_CLONES`].
     pub luns: usize,
@@ -116,14 +122,24 @@ impl Catalog {
     }
 
     pub fn save(&self, image: &Path) -> Result<(), StoreError> {
-        record::save(&HostFiles, &Self::path(image), self)
+        let path = Self::path(image);
+        record::save(&HostFiles, &path, self)?;
+        // The image's owner must be able to serve it after root has taken a snapshot.
+        if let Ok(found) = image.metadata()
+            && geteuid().is_root()
+            && found.uid() != 0
+        {
+            drop(lchown(&path, Some(found.uid()), Some(found.gid())));
+        }
+        Ok(())
     }
 
-    /// Keeps the new disk `image` from taking over the snapshots of an earlier one. Their files stay.
-    pub fn set_aside(image: &Path) -> Result<(), StoreError> {
+    /// Keeps the new disk `image` from taking over the snapshots of an earlier one. Their files stay. Returns
+    /// the name that their catalog has now.
+    pub fn set_aside(image: &Path) -> Result<Option<PathBuf>, StoreError> {
         let catalog = Self::load(image)?.unwrap_or_default();
         let mut files = catalog.snapshots.iter().map(|entry| file_of(image, &entry.name));
-        let Some(file) = files.find(|file| file.exists()) else { return Ok(()) };
+        let Some(file) = files.find(|file| file.exists()) else { return Ok(None) };
         let path = Self::path(image);
         let aside = with_suffix(&path, ".old");
         tracing::warn!(
@@ -131,7 +147,8 @@ impl Catalog {
             "this is a new disk; the snapshots of the earlier one, such as {}, are listed in {}",
             file.display(), aside.display()
         );
-        std::fs::rename(&path, &aside).map_err(StoreError::host("rename", path))
+        std::fs::rename(&path, &aside).map_err(StoreError::host("rename", path))?;
+        Ok(Some(aside))
     }
 
     /// Changes the stored catalog. The caller holds the lock on the image.

@@ -2,11 +2,11 @@
 //!
 //! A login must come from one of the target's allowed networks. The most specific entry that matches the
 //! initiator's name and address then applies. If no entry matches, `others` applies. The order of the entries
-//! has no meaning. A target without any rule admits only this host.
+//! has no meaning. A target without any rule admits only the server's own user and root, on this host.
 
 mod edit;
 
-pub use edit::InvalidEntry;
+pub use edit::{InvalidEntry, Ties};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,6 +29,18 @@ pub struct Rules<A> {
     pub others: Others,
     /// Whether all logins of an initiator name are one port, whatever their ISIDs.
     pub one_port_per_name: bool,
+    /// The LUNs that nobody may write through this target, although another may export the same disk writable.
+    pub read_only_luns: BTreeSet<u16>,
+    /// The LUNs that appear to have no medium in this target. Only `tgtd` has any.
+    pub offline_luns: BTreeSet<u16>,
+}
+
+/// Where a login comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Caller {
+    pub address: IpAddr,
+    /// Whether the connection is known to belong to the server's user or to root, over loopback.
+    pub is_own_user: bool,
 }
 
 /// Selects the logins that an access list entry applies to. Both the name and the address must match.
@@ -69,7 +81,7 @@ pub enum Others {
     ReadOnly,
     #[default]
     Deny,
-    /// Not configured. The allowed networks and CHAP then decide; with neither, only this host may log in. The
+    /// Not configured. The allowed networks and CHAP then decide; with neither, only the server's user may. The
     /// first entry turns this into `Deny`.
     Unset,
 }
@@ -133,9 +145,9 @@ impl Selector {
         (has_name && (prefix.is_some() || self.from.is_empty())).then_some((self.name.is_some(), prefix))
     }
 
-    /// Whether a login could match both this selector and `other`, with neither match being more specific.
-    pub fn ties_with(&self, other: &Self) -> bool {
-        self.name == other.name && (self.from == other.from || !self.from.is_disjoint(&other.from))
+    /// Whether this selector applies to a login, unless a more specific one does.
+    pub fn matches(&self, initiator: &IscsiName, peer: IpAddr) -> bool {
+        self.rank(initiator, peer).is_some()
     }
 }
 
@@ -186,6 +198,8 @@ impl<A> Rules<A> {
             entries: BTreeMap::new(),
             others: Others::Allow,
             one_port_per_name: false,
+            read_only_luns: BTreeSet::new(),
+            offline_luns: BTreeSet::new(),
         }
     }
 
@@ -222,7 +236,15 @@ impl<A> Rules<A> {
             entries: entries.collect(),
             others: self.others,
             one_port_per_name: self.one_port_per_name,
+            read_only_luns: self.read_only_luns.clone(),
+            offline_luns: self.offline_luns.clone(),
         }
+    }
+
+    /// The entries whose selector has this `name`.
+    fn entries_named(&self, name: Option<&IscsiName>) -> impl Iterator<Item = (&Selector, &Entry<A>)> {
+        let first = Selector { name: name.cloned(), from: BTreeSet::new() };
+        self.entries.range(first..).take_while(move |(selector, _)| selector.name.as_ref() == name)
     }
 
     /// The initiator port of a login.
@@ -248,18 +270,19 @@ impl<A: Authenticates> Rules<A> {
     }
 
     /// Returns a login's LUN permissions and required authentication, or `None` if the login is refused.
-    pub fn admit(&self, initiator: &IscsiName, peer: IpAddr) -> Option<(&Grant, &A)> {
-        if !self.sources.admits(peer) {
+    pub fn admit(&self, initiator: &IscsiName, caller: Caller) -> Option<(&Grant, &A)> {
+        if !self.sources.admits(caller.address) {
             return None;
         }
+        let candidates = self.entries_named(None).chain(self.entries_named(Some(initiator)));
         let matches =
-            self.entries.iter().filter_map(|(own, entry)| Some((own.rank(initiator, peer)?, entry)));
+            candidates.filter_map(|(own, entry)| Some((own.rank(initiator, caller.address)?, entry)));
         match (matches.max_by_key(|(rank, _)| *rank), self.others_in_force()) {
             (Some((_, entry)), _) => {
                 Some((&entry.grant, entry.authentication.as_ref().unwrap_or(&self.authentication)))
             }
             (None, Others::Allow) => Some((&FULL, &self.authentication)),
-            (None, Others::Unset) if peer.to_canonical().is_loopback() => Some((&FULL, &self.authentication)),
+            (None, Others::Unset) if caller.is_own_user => Some((&FULL, &self.authentication)),
             (None, Others::ReadOnly) => Some((&READING, &self.authentication)),
             (None, Others::Deny | Others::Unset) => None,
         }
@@ -269,6 +292,22 @@ impl<A: Authenticates> Rules<A> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn caller(address: &str) -> Caller {
+        let address: IpAddr = address.parse().unwrap();
+        Caller { address, is_own_user: address.to_canonical().is_loopback() }
+    }
+
+    #[test]
+    fn target_without_a_rule_refuses_other_local_users() {
+        let name = IscsiName::foreign("a").unwrap();
+        let own = caller("127.0.0.1");
+        let other = Caller { is_own_user: false, ..own };
+        let mut rules = Rules::<&str>::default();
+        assert!(rules.admit(&name, own).is_some() && rules.admit(&name, other).is_none());
+        rules.sources = Sources(vec!["127.0.0.1".parse().unwrap()]);
+        assert!(rules.admit(&name, other).is_some());
+    }
 
     impl Authenticates for &str {
         fn is_required(&self) -> bool {
@@ -281,7 +320,7 @@ mod tests {
         let name = IscsiName::foreign("a").unwrap();
         let admitted = |rules: &Rules<&str>| {
             ["127.0.0.2", "::1", "::ffff:127.0.0.1", "192.0.2.1", "fe80::1"]
-                .map(|peer| rules.admit(&name, peer.parse().unwrap()).is_some())
+                .map(|peer| rules.admit(&name, caller(peer)).is_some())
         };
         let mut rules = Rules::default();
         assert_eq!(admitted(&rules), [true, true, true, false, false]);
@@ -290,7 +329,8 @@ mod tests {
         let sources = Sources(vec!["192.0.2.0/24".parse().unwrap()]);
         assert_eq!(admitted(&Rules { sources, ..Rules::default() }), [false, false, false, true, false]);
         let other = Selector::named(IscsiName::foreign("b").unwrap());
-        rules.insert(other, Entry { grant: Grant::FULL, authentication: None }).unwrap();
+        let mut ties = Ties::of(&rules);
+        rules.insert(&mut ties, other, Entry { grant: Grant::FULL, authentication: None }).unwrap();
         rules.entries.clear();
         assert_eq!(admitted(&rules), [false; 5]);
     }
@@ -311,7 +351,7 @@ mod tests {
             rules.entries.insert(Selector { name: own.map(name), from }, entry);
         }
         let admit = |rules: &Rules<&'static str>, own, peer: &str| {
-            rules.admit(&name(own), peer.parse().unwrap()).map(|(grant, label)| (*label, grant.protects(0)))
+            rules.admit(&name(own), caller(peer)).map(|(grant, label)| (*label, grant.protects(0)))
         };
         for (own, peer, label) in [
             ("x", "10.2.0.1", Some("wide")),

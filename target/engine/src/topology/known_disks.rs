@@ -1,8 +1,6 @@
-//! Remembers which disk each I_T nexus last had under each LUN number.
+//! Keeps the [`Numbers`](crate::device::attachment::Numbers) of each I_T nexus from one session to the next.
 //!
-//! Linux and QEMU resume their writes after a new login without comparing the LUN's identity. So a nexus that
-//! returns to find another disk under a number may not use it until it has scanned that LUN again. A nexus
-//! that logs out voluntarily has no writes to resume, and is forgotten.
+//! A nexus that logs out voluntarily has detached its disks, and is forgotten.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,6 +14,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::backend::SwappableDisk;
+use crate::device::DeviceType;
+use crate::device::attachment::DiskId;
 use crate::limits::{KNOWN_DISKS_MAX, KNOWN_NEXUSES_MAX};
 use crate::lun::unit::Unit;
 use crate::store::known_disks::Disks;
@@ -29,13 +29,16 @@ const REQUESTS_MAX: usize = 4096;
 /// Changed entries that are listed by name. A saver thread that is further behind compares all entries.
 const CHANGES_MAX: usize = 1024;
 
-pub(crate) fn disk_of(unit: &Unit) -> u64 {
-    let naa = unit.config.device.identity.naa.iter();
-    let naa = naa.fold(0, |folded: u64, byte| folded.rotate_left(8) ^ u64::from(*byte));
-    // Include the block size in the disk's ID, because changing it changes which data each LBA refers to.
-    naa ^ u64::from(unit.logical_block() ^ 512)
-        ^ unit.config.reservations.store.medium().unwrap_or(0)
-        ^ unit.swappable().map_or(0, SwappableDisk::medium_id)
+/// The identity of the disk that `unit` has now. The unit must not be locked.
+pub(crate) fn disk_of(unit: &Unit) -> DiskId {
+    let store = &unit.config.reservations.store;
+    let mut disk = DiskId::new(&unit.config.device.identity.naa, unit.logical_block());
+    disk.medium = store.medium().unwrap_or(0)
+        ^ store.restore_id()
+        ^ unit.swappable().map_or(0, SwappableDisk::medium_id);
+    let device = unit.lock();
+    disk.is_removable = device.config().removable || device.device_type() == DeviceType::Cd;
+    disk
 }
 
 pub(crate) fn name_of(initiator: &InitiatorPort, target: &TargetPort) -> String {
@@ -118,9 +121,11 @@ impl AbsentNexuses {
         }
     }
 
-    pub(crate) fn replace_disk(&mut self, old: u64, new: u64) {
+    pub(crate) fn replace_disk(&mut self, old: DiskId, new: DiskId) {
         let disks = self.by_nexus.values_mut().flat_map(|(_, disks)| disks.values_mut());
-        disks.filter(|disk| **disk == old).for_each(|disk| *disk = new);
+        for disk in disks.filter(|disk| old.matches(**disk)) {
+            *disk = new.fingerprint();
+        }
         self.changed.clear();
         self.changes += 1;
     }

@@ -22,11 +22,11 @@ use self::config::{PortalGroups, Settings};
 use self::error::StartError;
 use self::stored::{Export, LoadPlan, Stored, StoredUnit, exports};
 use self::target::{LunConfig, Target, TargetConfig};
-use crate::device::{ExportPort, Nexus, ReservationSetup, Unflushed};
+use crate::device::{ExportPort, Nexus, ReservationSetup};
 use crate::limits::TARGETS_REMOVED_REMEMBERED_MAX;
+use crate::lun::attachments;
 use crate::lun::config::UnitConfig;
 use crate::lun::context::Context;
-use crate::lun::unflushed;
 use crate::lun::unit::{LunView, Transport, Unit};
 use crate::store::{PortNumbers, TooManyPorts};
 
@@ -290,7 +290,7 @@ impl Topology {
         settings: &Settings,
     ) -> Result<Units, StartError> {
         let mut returned = Vec::new();
-        for StoredUnit { export, device, metadata, keeper, writers, record } in stored.units {
+        for StoredUnit { export, device, metadata, keeper, record } in stored.units {
             if units.contains_key(&Arc::as_ptr(&export.unit)) {
                 continue;
             }
@@ -327,14 +327,11 @@ impl Topology {
                 export.unit.clone(),
                 metadata,
                 keeper,
-                writers,
                 &self.context,
                 self.transport.clone(),
             );
             let unit = Arc::new(unit);
-            if unit.lock().unflushed().0 != Unflushed::default() {
-                unflushed::start(&unit);
-            }
+            attachments::start(&unit);
             units.insert(Arc::as_ptr(&export.unit), unit);
             returned.push(naa);
         }

@@ -17,7 +17,8 @@ use crate::image::Storage;
 use crate::lun::claims;
 use crate::lun::config::UnitConfig;
 use crate::lun::record_keeper::RecordKeeper;
-use crate::lun::writers::Writers;
+
+use crate::device::attachment::Attachments;
 use crate::store::LunStateError;
 use crate::telemetry::events::Events;
 
@@ -78,7 +79,7 @@ pub(super) struct StoredUnit {
     pub(super) device: LogicalUnit,
     pub(super) metadata: Option<Arc<dyn Disk>>,
     pub(super) keeper: RecordKeeper,
-    pub(super) writers: Arc<Writers>,
+
     pub(super) record: Record,
 }
 
@@ -116,8 +117,8 @@ fn load_unit(export: Export, events: &Arc<Events>) -> Result<StoredUnit, StartEr
         device.start_empty();
     }
     // Opening the disk has normally recovered the record already, and has put off any error until now.
-    match reservations.store.unflushed().map(|store| store.recover(export.unit.write_cache().as_ref())) {
-        Some(Ok(unflushed)) => device.track_unflushed(unflushed),
+    match reservations.store.attachments().map(|store| store.recover(export.unit.write_cache().as_ref())) {
+        Some(Ok(record)) => *device.attachments_mut() = Attachments::from_record(&record),
         Some(Err(error)) => return Err(StartError::Reservations { name, number, source: error.into() }),
         None => {}
     }
@@ -125,9 +126,9 @@ fn load_unit(export: Export, events: &Arc<Events>) -> Result<StoredUnit, StartEr
     let place = places.join(", ");
     let metadata = claims::load(&mut device, reservations.store.claims(), &place);
     let keeper = RecordKeeper::new(reservations.clone(), place, events.clone(), export.unit.disk.storage());
-    let writers = Writers::load(parameters.clone(), export.unit.disk.storage());
+
     match keeper.load() {
-        Ok(record) => Ok(StoredUnit { export, device, metadata, keeper, writers, record }),
+        Ok(record) => Ok(StoredUnit { export, device, metadata, keeper, record }),
         Err(source) => Err(StartError::Reservations { name, number, source }),
     }
 }

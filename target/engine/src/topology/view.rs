@@ -1,6 +1,6 @@
 //! The LUNs that one session sees. They can change while it is logged in.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use lunkeep_common::name::Isid;
@@ -9,8 +9,9 @@ use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::access::Grant;
 use super::known_disks::disk_of;
-use crate::device::scan::Scan;
-use crate::device::{DeviceType, Nexus, NexusId, TaskId};
+use super::target::Target;
+use crate::device::attachment::{Admission, DiskId, Numbers, Presence};
+use crate::device::{DeviceType, Nexus, NexusId, Protection, TaskId};
 use crate::lun::unit::{LunView, Unit};
 use crate::store::known_disks::Disks;
 
@@ -26,14 +27,8 @@ pub(crate) struct ViewState {
     pub(crate) inventory: Vec<Lun>,
     /// The session is closing, so no further unit is attached.
     ended: bool,
-    /// For each LUN number whose disk was replaced or removed, the old disk that this nexus last used.
-    former: Disks,
-    /// The initiator's progress in scanning each LUN whose number is in `former`.
-    scans: BTreeMap<u16, Scan>,
-    /// The numbers in `former` whose new, read-only medium has been reported to the initiator.
-    reported: BTreeSet<u16>,
-    /// The disks that were removed during this session.
-    removed: Disks,
+    /// Where the host knows other disks than those in `units`.
+    numbers: Numbers,
 }
 
 impl ViewState {
@@ -51,11 +46,8 @@ impl ViewState {
 
     /// Whether the initiator last saw a different disk than `unit` under `lun`.
     pub(crate) fn is_swapped(&self, lun: Lun, unit: &Unit) -> bool {
-        !self.former.is_empty()
-            && lun
-                .number()
-                .and_then(|number| self.former.get(&number))
-                .is_some_and(|disk| *disk != disk_of(unit))
+        let earlier = lun.number().and_then(|number| self.numbers.earlier(number));
+        earlier.is_some_and(|earlier| !disk_of(unit).matches(earlier))
     }
 
     /// Merges the disks that this session has seen into `disks`, which covers all sessions of its initiator.
@@ -63,7 +55,7 @@ impl ViewState {
     /// have rescanned it.
     pub(crate) fn add_to(&self, disks: &mut Disks) {
         for (number, disk) in self.known_disks() {
-            if !self.former.contains_key(&number) || !disks.contains_key(&number) {
+            if self.numbers.earlier(number).is_none() || !disks.contains_key(&number) {
                 disks.insert(number, disk);
             }
         }
@@ -71,14 +63,22 @@ impl ViewState {
 
     /// The disk that the initiator last saw under each LUN number.
     pub(crate) fn known_disks(&self) -> Disks {
-        let present = self.units.iter().map(|(number, unit)| (*number, disk_of(unit)));
-        self.removed.clone().into_iter().chain(present).chain(self.former.clone()).collect()
+        self.numbers.known(self.served())
+    }
+
+    fn served(&self) -> impl Iterator<Item = (u16, DiskId)> {
+        self.units.iter().map(|(number, unit)| (*number, disk_of(unit)))
     }
 
     /// The disks, by LUN number, that the initiator may access without first rescanning the LUN.
     pub(crate) fn usable_disks(&self) -> Disks {
-        let present = self.units.iter().map(|(number, unit)| (*number, disk_of(unit)));
-        present.filter(|(number, disk)| self.former.get(number).is_none_or(|former| former == disk)).collect()
+        let mut usable = Disks::new();
+        for (number, disk) in self.served() {
+            if self.numbers.earlier(number).is_none_or(|earlier| disk.matches(earlier)) {
+                usable.insert(number, disk.fingerprint());
+            }
+        }
+        usable
     }
 
     /// Whether `units` differs only by added and removed LUNs. Otherwise a command that is under way could reach
@@ -144,8 +144,8 @@ impl View {
     /// Replaces the session's LUNs: attaches the nexus to new units, and raises REPORTED LUNS DATA HAS
     /// CHANGED on every unit in the view. The caller has already stopped this nexus's access to removed
     /// units. They stay in `leaving` until [`View::forget`].
-    pub(crate) fn change(&self, id: NexusId, nexus: &Nexus, isid: Isid, grant: &Grant, served: &LunView) {
-        let units = grant.view(served);
+    pub(crate) fn change(&self, id: NexusId, nexus: &Nexus, isid: Isid, grant: &Grant, target: &Target) {
+        let units = grant.view(&target.units);
         let mut seen = self.0.write();
         let same = |a: &LunView, b: &LunView| {
             a.len() == b.len() && a.iter().zip(b).all(|((n, u), (m, v))| n == m && Arc::ptr_eq(u, v))
@@ -154,9 +154,9 @@ impl View {
             return;
         }
         let known: Vec<_> = seen.units.values().map(Arc::as_ptr).collect();
-        for (unit, is_protected) in protections(&units, grant) {
+        for (unit, protection) in protections(&units, grant, target) {
             if !known.contains(&Arc::as_ptr(unit)) {
-                attach(unit, id, nexus, isid, is_protected);
+                attach(unit, id, nexus, isid, protection);
             }
         }
         for unit in units.values() {
@@ -169,32 +169,20 @@ impl View {
         let before = seen.units.iter().map(|(number, unit)| (*number, unit.clone()));
         let gone = before.chain(seen.aliases.iter().cloned()).filter(|(number, unit)| !is_at(number, unit));
         let (aliases, mut leaving): (Vec<_>, Vec<_>) = gone.partition(is_kept);
-        let mut reported = seen.reported.clone();
-        let (mut former, mut scans, mut removed) =
-            (seen.former.clone(), seen.scans.clone(), seen.removed.clone());
-        let lost = seen.units.iter().filter(|(number, unit)| !is_at(number, unit));
-        removed.extend(lost.map(|(number, unit)| (*number, disk_of(unit))));
+        let mut numbers = seen.numbers.clone();
+        for (number, unit) in seen.units.iter().filter(|(number, unit)| !is_at(number, unit)) {
+            numbers.remove(*number, disk_of(unit));
+        }
         // If a LUN number now refers to a different disk, require a rescan before I/O, as after a new login.
         // The operator may have reused the number with `--force` on another gateway, which could not warn
-        // about this session. A read-only disk needs no `--force`, and may be made writable later.
-        let is_unchecked = |unit: &Unit| unit.config.reservations.store.is_shared() || is_read_only(unit);
-        for (&number, unit) in units.iter().filter(|(_, unit)| is_unchecked(unit)) {
-            if let Some(old) = removed.remove(&number).filter(|old| *old != disk_of(unit)) {
-                former.entry(number).or_insert(old);
-                scans.remove(&number);
-                reported.remove(&number);
+        // about this session. A read-only medium needs no `--force`, and may be made writable later.
+        for (number, unit) in &units {
+            if unit.config.reservations.store.is_shared() || is_read_only(unit) {
+                numbers.add_unchecked(*number, disk_of(unit));
             }
         }
         leaving.extend(seen.leaving.iter().cloned());
-        *seen = Arc::new(ViewState {
-            leaving,
-            aliases,
-            former,
-            scans,
-            reported,
-            removed,
-            ..ViewState::new(units)
-        });
+        *seen = Arc::new(ViewState { leaving, aliases, numbers, ..ViewState::new(units) });
     }
 
     fn update(&self, change: impl FnOnce(&mut ViewState)) -> Arc<ViewState> {
@@ -205,55 +193,28 @@ impl View {
 
     /// Records which LUNs were replaced or removed since the nexus's previous session. `disks` is the
     /// LUN-to-disk mapping that the previous session saw.
-    pub(crate) fn inherit(&self, mut disks: Disks) {
+    pub(crate) fn inherit(&self, disks: Disks) {
         self.update(|seen| {
-            disks.retain(|number, disk| seen.units.get(number).is_none_or(|unit| disk_of(unit) != *disk));
-            seen.former = disks;
+            let units = &seen.units;
+            seen.numbers.inherit(disks, |number| units.get(&number).map(|unit| disk_of(unit)));
         });
     }
 
-    pub(crate) fn replace_disk(&self, old: u64, new: u64) {
-        self.update(|seen| {
-            seen.former.values_mut().filter(|disk| **disk == old).for_each(|disk| *disk = new);
-        });
+    pub(crate) fn replace_disk(&self, old: DiskId, new: DiskId) {
+        self.update(|seen| seen.numbers.replace_medium(old, new));
     }
 
-    /// Tracks the initiator's rescan of `lun` with [`Scan::advance`]. Once the rescan is done, forgets the
-    /// disk that had this LUN number before.
-    pub(crate) fn scan(&self, lun: Lun, isid: Isid, cdb: &[u8]) -> (Scan, bool) {
-        let number = lun.number().unwrap_or_default();
-        let before = self.hold().scans.get(&number).copied().unwrap_or_default();
-        let (mut scan, is_admitted) = before.advance(isid, cdb);
-        if scan == Scan::Identified && self.hold().is_tgtd() {
-            scan = Scan::Done;
-        }
-        if scan != before {
-            self.update(|seen| {
-                seen.scans.insert(number, scan);
-                if scan == Scan::Done {
-                    seen.former.remove(&number);
-                }
-            });
-        }
-        (scan, is_admitted)
-    }
-
-    /// Whether `unit`, which has replaced another disk at `lun`, can be used without a scan: no stray write can harm a
-    /// read-only medium. The initiator then gets a unit attention, as for any new medium.
-    pub(crate) fn admit_read_only(&self, id: NexusId, lun: Lun, unit: &Unit) -> bool {
-        let (number, is_admitted) = (lun.number().unwrap_or_default(), is_read_only(unit));
-        if is_admitted && !self.hold().reported.contains(&number) {
-            self.update(|seen| {
-                seen.reported.insert(number);
-                let mut device = unit.lock();
-                device.report_other_medium(id);
-                // A disk may still become writable.
-                if device.device_type() == DeviceType::Cd {
-                    seen.former.remove(&number);
-                }
-            });
-        }
-        is_admitted
+    /// Decides on a command for `unit`, which has replaced another disk at `lun`.
+    pub(crate) fn admit(&self, lun: Lun, unit: &Unit, isid: Isid, cdb: &[u8]) -> Admission {
+        let is_cd = unit.lock().device_type() == DeviceType::Cd;
+        let present = Presence {
+            disk: disk_of(unit),
+            is_read_only: is_read_only(unit),
+            stays_read_only: is_cd,
+            is_attached_by_asking: unit.config.reservations.store.medium().is_some(),
+        };
+        let mut seen = self.0.write();
+        Arc::make_mut(&mut seen).numbers.admit(lun.number().unwrap_or_default(), present, isid, cdb)
     }
 
     /// Forgets a removed unit once the session's tasks on it have drained.
@@ -263,7 +224,7 @@ impl View {
 
     /// The number of LUNs that the initiator has yet to scan.
     pub(crate) fn unscanned(&self) -> usize {
-        self.hold().former.len()
+        self.hold().numbers.count_earlier()
     }
 
     /// Stops further changes to a closing session's LUNs. Returns the units from which to detach its nexus.
@@ -280,22 +241,35 @@ fn is_read_only(unit: &Unit) -> bool {
     unit.lock().config().medium.read_only
 }
 
-/// Each distinct unit, and whether it is write-protected: a nexus has one protection for all numbers of a unit, so one
-/// that `grant` protects is enough.
-pub(crate) fn protections<'a>(units: &'a LunView, grant: &Grant) -> Vec<(&'a Arc<Unit>, bool)> {
-    let (mut distinct, mut places) = (Vec::new(), HashMap::new());
+/// Each distinct unit, and its protection. A nexus has one protection for all numbers of a unit, so one that `grant` or
+/// `target` protects is enough.
+pub(crate) fn protections<'a>(
+    units: &'a LunView,
+    grant: &Grant,
+    target: &Target,
+) -> Vec<(&'a Arc<Unit>, Protection)> {
+    let units_at = |numbers: &BTreeSet<u16>| -> HashSet<_> {
+        numbers.iter().filter_map(|number| target.units.get(number)).map(Arc::as_ptr).collect()
+    };
+    let read_only = units_at(&target.logins.access.read_only_luns);
+    let offline = units_at(&target.logins.access.offline_luns);
+    let mut distinct = Vec::new();
+    let mut places = HashMap::new();
     for (number, unit) in units {
-        let place = *places.entry(Arc::as_ptr(unit)).or_insert_with(|| {
-            distinct.push((unit, false));
+        let key = Arc::as_ptr(unit);
+        let place = *places.entry(key).or_insert_with(|| {
+            let protection =
+                Protection { is_read_only: read_only.contains(&key), is_offline: offline.contains(&key) };
+            distinct.push((unit, protection));
             distinct.len() - 1
         });
-        distinct[place].1 |= grant.protects(*number);
+        distinct[place].1.is_read_only |= grant.protects(*number);
     }
     distinct
 }
 
 /// Attaches a session that logged in with `isid`.
-pub(crate) fn attach(unit: &Unit, id: NexusId, nexus: &Nexus, isid: Isid, is_read_only: bool) {
+pub(crate) fn attach(unit: &Unit, id: NexusId, nexus: &Nexus, isid: Isid, protection: Protection) {
     let mut login = nexus.clone();
     login.initiator.isid = isid;
     let mut device = unit.lock();
@@ -303,7 +277,5 @@ pub(crate) fn attach(unit: &Unit, id: NexusId, nexus: &Nexus, isid: Isid, is_rea
     if nexus.initiator.isid == Isid::SHARED {
         device.share_port(id);
     }
-    if is_read_only {
-        device.write_protect(id);
-    }
+    device.protect(id, protection);
 }

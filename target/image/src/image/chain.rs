@@ -21,14 +21,7 @@ use super::{
 };
 use crate::limits::MAX_CHAIN_DEPTH;
 
-/// Identifies a file by device and inode, regardless of its name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct FileKey {
-    /// Device number.
-    pub device: u64,
-    /// Inode number.
-    pub inode: u64,
-}
+pub use lunkeep_common::file_key::FileKey;
 
 /// A candidate for a parent.
 #[derive(Clone, Debug)]

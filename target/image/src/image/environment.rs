@@ -47,6 +47,11 @@ pub trait Environment: Send + Sync + fmt::Debug {
         Uuid::nil()
     }
 
+    /// Whether a process has stored `id` since the host booted. A boot may have several IDs.
+    fn is_this_boot(&self, id: Uuid) -> bool {
+        !id.is_nil() && id == self.boot_id()
+    }
+
     /// Seconds since 1970-01-01T00:00:00Z.
     fn unix_time(&self) -> u64;
 }
@@ -79,6 +84,10 @@ impl Environment for PresetContentGuid {
 
     fn boot_id(&self) -> Uuid {
         self.inner.boot_id()
+    }
+
+    fn is_this_boot(&self, id: Uuid) -> bool {
+        self.inner.is_this_boot(id)
     }
 
     fn unix_time(&self) -> u64 {

@@ -113,14 +113,26 @@ impl OpenError {
     pub fn field(&self) -> &str {
         &self.field
     }
+
+    /// The message without its advice.
+    #[doc(hidden)]
+    pub fn cause(&self) -> String {
+        match self.format {
+            Some(format) => format!("{format} {}: {}", self.field, self.detail),
+            None => format!("{}: {}", self.field, self.detail),
+        }
+    }
+
+    /// The suggested remedy, which may be empty.
+    #[doc(hidden)]
+    pub fn advice(&self) -> &str {
+        &self.advice
+    }
 }
 
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(format) = self.format {
-            write!(f, "{format} ")?;
-        }
-        write!(f, "{}: {}", self.field, self.detail)?;
+        f.write_str(&self.cause())?;
         if !self.advice.is_empty() {
             write!(f, "; {}", self.advice)?;
         }

@@ -14,6 +14,7 @@ use super::environment::with_content_guid;
 use super::pack::PackError;
 use super::tools::Progress;
 
+use super::block_file::overlay::Overlay;
 use super::{
     Access, BlockFile, CheckReport, ChildOptions, CreateError, CreateOptions, Disk, Environment, FileSize,
     ImageInfo, Lineage, Link, OpenError, OpenErrorKind, ParentRecord, Severity, chain, content, qcow2, raw,
@@ -228,6 +229,28 @@ impl Format {
         lineage: &Lineage,
     ) -> Result<Arc<dyn Disk>, OpenError> {
         (self.ops().open)(file, access, env, lineage)
+    }
+
+    /// Opens `file` for reading, with the content that a writable open would find. What a killed process has left
+    /// in the image's sidecar is applied in memory.
+    ///
+    /// # Errors
+    /// As [`Format::open_in`], and if the sidecar cannot be read.
+    #[doc(hidden)]
+    pub fn open_recovered(
+        self,
+        file: Arc<dyn BlockFile>,
+        env: &Arc<dyn Environment>,
+        lineage: &Lineage,
+    ) -> Result<Arc<dyn Disk>, OpenError> {
+        if !self.recover_unflushed(&file, Access::ReadOnly, env)? {
+            return self.open_in(file, Access::ReadOnly, env, lineage);
+        }
+        let view = Overlay::of(&file).map_err(|error| OpenError::io(self, "file", error))?;
+        self.recover_unflushed(&view, Access::ReadWrite, env).map_err(|error| {
+            error.advise("apply the writes of the killed server with `image check --repair`")
+        })?;
+        self.open_in(view, Access::ReadOnly, env, lineage)
     }
 
     /// Opens `file` for maintenance that does not change the disk's content. The image keeps its identity, so

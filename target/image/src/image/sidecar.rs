@@ -28,6 +28,7 @@ use uuid::Uuid;
 use parking_lot::Mutex;
 
 use super::BlockFile;
+use super::environment::Environment;
 
 /// Page size in bytes.
 pub const PAGE_LEN: usize = 4096;
@@ -59,6 +60,8 @@ pub struct Mark {
 }
 
 impl Mark {
+    /// Where the encoded mark has the boot ID.
+    const BOOT: std::ops::Range<usize> = 16..32;
     const LEN: usize = 40;
 
     fn encode(self) -> Vec<u8> {
@@ -333,13 +336,16 @@ impl MetadataSidecar {
     ///
     /// # Errors
     /// Fails if the sidecar cannot be read.
-    pub fn resume(&self, mark: Mark) -> io::Result<Vec<u64>> {
+    pub fn resume(&self, mut mark: Mark, env: &dyn Environment) -> io::Result<Vec<u64>> {
         let Some(file) = self.image.companion(false)? else { return Ok(Vec::new()) };
         let mut owner = [0; Mark::LEN];
         if file.len()? != self.offset_of(self.pages) {
             return Ok(Vec::new());
         }
         file.read_exact_at(&mut owner, 0)?;
+        if let Some(boot) = Uuid::from_slice(&owner[Mark::BOOT]).ok().filter(|boot| env.is_this_boot(*boot)) {
+            mark.boot = boot;
+        }
         // Also accept the next flush number: the process may have been killed after recording a flush in the
         // sidecar but before writing it to the image.
         let begun = Mark { flush: mark.flush.wrapping_add(1), ..mark };

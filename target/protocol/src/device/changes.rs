@@ -116,6 +116,7 @@ impl LogicalUnit {
         let waiting = Some((task, immediate));
         self.state.erase = EraseState::Running { kind, progress: progress.clone(), by, waiting };
         self.tokens.changed(&(0..u64::MAX));
+        self.attachments.write(nexus, false);
         let drain = self.tasks.touched().map(|(task, _)| task).collect();
         self.tasks.insert(task, nexus, rule, Phase::Erase);
         Step::Erase(Box::new(Erase { drain, pattern, progress, before, old, after }))

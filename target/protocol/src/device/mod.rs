@@ -28,6 +28,8 @@
 
 pub mod absent;
 mod access_state;
+#[doc(hidden)]
+pub mod attachment;
 mod attention;
 mod changes;
 mod claims;
@@ -45,8 +47,7 @@ mod parameters;
 mod properties;
 mod protection;
 pub mod reservation;
-#[doc(hidden)]
-pub mod scan;
+
 mod state;
 pub mod step;
 mod task_order;
@@ -72,10 +73,11 @@ pub use nexus::{ExportPort, Nexus};
 pub use online::{ChangeRefusal, Interrupted, MediumChange};
 pub use parameters::{EraseKind, ModeParameters, SavedParameters};
 pub use properties::Properties;
+#[doc(hidden)]
+pub use protection::Protection;
 pub use step::{Command, Completion, NexusId, Step, TaskId};
 pub use task_set::{Aborted, AbortedTask};
-#[doc(hidden)]
-pub use unit::unflushed::Unflushed;
+
 pub use unit::{LogicalUnit, Reset};
 
 /// Whether a CDB may read or set the timestamp: MAINTENANCE IN and MAINTENANCE OUT (SPC-4 §6.38, §6.46).

@@ -10,12 +10,14 @@
 //!
 //! The caller changes the medium itself, between the two calls.
 
+use lunkeep_common::scsi::opcode_table::Operation;
 use lunkeep_common::scsi::opcode_table::ReservationRule;
 use lunkeep_common::scsi::{Asc, Sense, SenseKey};
 
 use super::config::{InvalidShape, MediumShape};
 use super::erase::EraseState;
 use super::nexus::ExportPort;
+use super::protection::Protection;
 use super::state::MediumState;
 use super::step::{Completion, NexusId, TaskId};
 use super::task_set::{AbortedTask, Continuation, Phase};
@@ -51,12 +53,10 @@ pub enum ChangeRefusal {
     #[error("its medium cannot be changed: it is not served as removable")]
     NotRemovable,
     /// An initiator has locked the medium with PREVENT ALLOW MEDIUM REMOVAL.
-    #[error("an initiator prevents the removal of its medium; use --force, or have the initiator allow it")]
+    #[error("an initiator prevents the removal of its medium")]
     Prevented,
     /// The LUN is reserved.
-    #[error(
-        "an initiator has it reserved; use --force, or have the initiator release it, as `lunkeep-initiator claim --release` does"
-    )]
+    #[error("an initiator has it reserved")]
     Reserved,
 }
 
@@ -125,21 +125,28 @@ impl LogicalUnit {
         Interrupted { refused, finishing }
     }
 
-    /// Changes the write protection of a nexus that has been using the LUN. Once the `finishing` tasks have
-    /// ended, a protected nexus changes nothing more.
+    /// Changes the protection of a nexus that has been using the LUN. Once the `finishing` tasks have ended, a
+    /// protected nexus changes nothing more.
     #[doc(hidden)]
-    pub fn set_write_protection(&mut self, id: NexusId, is_read_only: bool) -> Interrupted {
-        self.nexuses.entry(id).and_modify(|attached| attached.is_read_only = is_read_only);
-        // MODE SENSE reports the protection in the WP bit (SBC-3 §6.4.1).
-        self.add_unit_attention(id, Asc::MODE_PARAMETERS_CHANGED);
-        let interrupted = if is_read_only { self.tasks.clear_changes(id) } else { Default::default() };
+    pub fn set_protection(&mut self, id: NexusId, new: Protection) -> Interrupted {
+        let Some(attached) = self.nexuses.get_mut(&id) else { return Interrupted::default() };
+        let old = std::mem::replace(&mut attached.protection, new);
+        if old.is_read_only != new.is_read_only {
+            // MODE SENSE reports the protection in the WP bit (SBC-3 §6.4.1).
+            self.add_unit_attention(id, Asc::MODE_PARAMETERS_CHANGED);
+        }
+        if old == new || new == Protection::default() {
+            return Interrupted::default();
+        }
+        let interrupted = self.tasks.clear_changes(id);
         self.interrupted_by(interrupted)
     }
 
-    /// The response to a command that [`Self::set_write_protection`] has refused.
+    /// The response to a command that [`Self::set_protection`] has refused.
     #[doc(hidden)]
-    pub fn write_protected(&self) -> Completion {
-        self.check_condition(super::protection::sense())
+    pub fn refusal_under(&self, protection: Protection) -> Completion {
+        let sense = protection.refusal_of(&self.config, Operation::Write16.info());
+        self.check_condition(sense.unwrap_or_else(super::protection::sense))
     }
 
     /// The response to a command for a LUN that does not exist or was removed.
@@ -251,13 +258,20 @@ impl LogicalUnit {
         self.take_offline(force)
     }
 
-    /// Like [`Self::eject`], but also for a fixed medium.
+    /// Checks that [`Self::take_offline`] would be accepted.
     #[doc(hidden)]
-    pub fn take_offline(&mut self, force: bool) -> Result<(), ChangeRefusal> {
+    pub fn may_take_offline(&self, force: bool) -> Result<(), ChangeRefusal> {
         self.changeable()?;
         if !force && !self.state.preventing.is_empty() {
             return Err(ChangeRefusal::Prevented);
         }
+        Ok(())
+    }
+
+    /// Like [`Self::eject`], but also for a fixed medium.
+    #[doc(hidden)]
+    pub fn take_offline(&mut self, force: bool) -> Result<(), ChangeRefusal> {
+        self.may_take_offline(force)?;
         self.state.preventing.clear();
         self.set_medium(MediumState::Absent);
         self.invalidate_copies();
@@ -281,18 +295,28 @@ impl LogicalUnit {
                 self.may_load()?;
                 Asc::MEDIUM_NOT_PRESENT
             }
-            MediumChange::Replaced { force: false } if self.is_reserved() => {
-                return Err(ChangeRefusal::Reserved);
+            MediumChange::Replaced { force } => {
+                self.may_replace_content(force)?;
+                Asc::BECOMING_READY
             }
-            MediumChange::Replaced { .. } => Asc::BECOMING_READY,
         };
         self.state.exchange = Exchange::Other(asc);
+        self.attachments.set_changing_content(true);
         // Stop third-party copies and revoke ROD tokens, because they refer to the old content.
         self.end_copies_of(|_| true);
         self.tokens.changed(&(0..u64::MAX));
         self.invalidate_copies();
         let interrupted = self.tasks.clear_medium();
         Ok(self.interrupted_by(interrupted))
+    }
+
+    /// Checks that the reservations allow the content to be replaced, and that no erasure is running.
+    #[doc(hidden)]
+    pub fn may_replace_content(&self, force: bool) -> Result<(), ChangeRefusal> {
+        if !force && self.reservations.is_in_use() {
+            return Err(ChangeRefusal::Reserved);
+        }
+        self.may_leave()
     }
 
     /// Checks that a medium can be inserted.
@@ -333,6 +357,7 @@ impl LogicalUnit {
         shape: Option<MediumShape>,
     ) -> Result<(), InvalidShape> {
         self.state.exchange = Exchange::None;
+        self.attachments.set_changing_content(false);
         let Some(shape) = shape else { return Ok(()) };
         let old = self.config.medium;
         // Unless a new medium was loaded, take only the size from `shape`. The LUN may now use a parent or

@@ -8,6 +8,15 @@ use super::config::LogicalUnitConfig;
 
 const PERSISTENT_RESERVE_OUT: u8 = 0x5f;
 
+/// What one nexus may not do with a logical unit that others can use freely.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Protection {
+    /// It may change nothing.
+    pub is_read_only: bool,
+    /// It is answered as if there were no medium.
+    pub is_offline: bool,
+}
+
 pub(super) fn sense() -> Sense {
     Sense::new(SenseKey::DataProtect, Asc::WRITE_PROTECTED)
 }
@@ -35,4 +44,14 @@ pub(super) fn changes_unit(config: &LogicalUnitConfig, info: &OperationInfo, cdb
                 | SetIdentifyingInformation
                 | SetTimestamp
         )
+}
+
+impl Protection {
+    /// The sense data for a read or a write of the medium that this protection forbids.
+    pub(super) fn refusal_of(self, config: &LogicalUnitConfig, info: &OperationInfo) -> Option<Sense> {
+        if self.is_offline {
+            return super::state::refusal_without_medium(config, info);
+        }
+        (self.is_read_only && info.access == MediumAccess::Write).then(sense)
+    }
 }

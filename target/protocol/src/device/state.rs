@@ -136,19 +136,15 @@ impl State {
                 return Some(sense);
             }
         }
-        let needs_medium = info.access != MediumAccess::None || info.operation == Operation::TestUnitReady;
+        let needs_medium = needs_medium(info);
         if let Some(sense) = self.exchange.refusal()
             && (needs_medium || needs_capacity(info.operation))
         {
             return Some(sense);
         }
         match self.medium {
-            // A fixed disk that is offline answers as in tgt, so hosts wait for it instead of dropping it.
-            MediumState::Absent if needs_medium && !config.removable => {
-                return Some(Sense::new(SenseKey::NotReady, Asc::BECOMING_READY));
-            }
-            MediumState::Absent if config.removable && (needs_medium || needs_capacity(info.operation)) => {
-                return Some(NO_MEDIUM);
+            MediumState::Absent if let Some(sense) = refusal_without_medium(config, info) => {
+                return Some(sense);
             }
             MediumState::Stopped if needs_medium => {
                 return Some(Sense::new(SenseKey::NotReady, Asc::INITIALIZING_COMMAND_REQUIRED));
@@ -247,4 +243,18 @@ fn passes_failed_erase(operation: Operation, erase: &EraseState) -> bool {
     let format = operation == FormatUnit && matches!(erase, EraseState::Failed(EraseKind::Format));
     let reservation = matches!(operation.info().opcode, 0x16 | 0x17 | 0x56 | 0x57 | 0x5e | 0x5f);
     sanitize || format || reservation
+}
+
+fn needs_medium(info: &OperationInfo) -> bool {
+    info.access != MediumAccess::None || info.operation == Operation::TestUnitReady
+}
+
+/// The sense data for a command that cannot run without a medium.
+pub(super) fn refusal_without_medium(config: &LogicalUnitConfig, info: &OperationInfo) -> Option<Sense> {
+    if config.removable {
+        (needs_medium(info) || needs_capacity(info.operation)).then_some(NO_MEDIUM)
+    } else {
+        // A fixed disk that is offline answers as in tgt, so hosts wait for it instead of dropping it.
+        needs_medium(info).then(|| Sense::new(SenseKey::NotReady, Asc::BECOMING_READY))
+    }
 }

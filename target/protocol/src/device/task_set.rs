@@ -12,6 +12,7 @@ use lunkeep_common::scsi::opcode_table::{MediumAccess, ReservationRule};
 use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 use rustc_hash::FxHashMap;
 
+use super::attachment::FlushNumber;
 use super::commands::PendingDataOut;
 use super::config::TaskLimits;
 use super::media::{MediaFailure, MediaOp};
@@ -28,8 +29,9 @@ pub(super) const GATEWAY: NexusId = NexusId(0);
 pub(super) enum Continuation {
     /// The command is complete.
     Complete,
-    /// SYNCHRONIZE CACHE is complete.
-    Synchronized,
+    /// SYNCHRONIZE CACHE is complete. The logical unit numbers the flush when it begins.
+    Synchronized(FlushNumber),
+
     /// Return the bytes that were read.
     ReturnData,
     /// Return a part of each CD sector whose user data was read.
@@ -308,7 +310,7 @@ impl TaskSet {
                 Phase::DataOut(of) => {
                     of.take_if(|of| of.operation().info().access != MediumAccess::None);
                 }
-                Phase::Medium { then: Continuation::Synchronized | Continuation::Ejected, .. } => {}
+                Phase::Medium { then: Continuation::Synchronized(_) | Continuation::Ejected, .. } => {}
                 Phase::Medium { changes_medium: false, then, .. } => *then = Continuation::Fail(NO_MEDIUM),
                 _ => {}
             }
@@ -342,6 +344,14 @@ impl TaskSet {
             .collect();
         all.sort_unstable_by_key(|(id, ..)| *id);
         all
+    }
+
+    /// The nexus of each task with a write in flight.
+    pub(super) fn writing_nexuses(&self) -> impl Iterator<Item = NexusId> {
+        let tasks = self.tasks.values();
+        tasks
+            .filter(|task| matches!(task.phase, Phase::Medium { changes_medium: true, .. }))
+            .map(|task| task.nexus)
     }
 
     /// The nexus and reservation rule of a task with I/O in flight; `None` if it has none or was aborted.

@@ -11,6 +11,7 @@ use lunkeep_common::scsi::{Asc, Cdb, Sense, SenseKey, Status};
 use rustc_hash::FxHashMap;
 
 use super::access_state::AccessState;
+use super::attachment::Attachments;
 use super::attention::{Slot, UnitAttentions};
 use super::claims::Claims;
 use super::commands::lba_status;
@@ -31,10 +32,9 @@ use super::step::{Command, Completion, NexusId, Step, TaskId};
 use super::task_order::{RESERVATION_COMMANDS, TaskOrder, obeys_ordering};
 use super::task_set::{Aborted, Continuation, DormantCommand, GATEWAY, Phase, TaskSet};
 
-mod lost_writes;
+mod attachments;
 mod orphans;
 mod shared_port;
-pub(super) mod unflushed;
 
 /// Commands that do not wait for an earlier session's writes, so that an initiator's LUN scan can finish.
 const NEVER_DELAYED: OpcodeSet =
@@ -71,7 +71,7 @@ pub(super) struct Attached {
     /// Whether this nexus is losing access to the LUN; see `begin_withdrawal`.
     pub(super) leaving: bool,
     /// Whether the LUN is write-protected for this nexus; see the `protection` module.
-    pub(super) is_read_only: bool,
+    pub(super) protection: protection::Protection,
     /// The value of `LogicalUnit::aborts` when this nexus attached or last had its task set aborted. A change
     /// invalidates the nexus's `CopyPass`es.
     pub(super) aborts: u64,
@@ -87,8 +87,7 @@ pub struct LogicalUnit {
     pub(super) attentions: UnitAttentions,
     pub(super) tasks: TaskSet,
     order: TaskOrder,
-    cached: unflushed::CachedWriters,
-    lost: lost_writes::LostWrites,
+    pub(super) attachments: Attachments,
     pub(super) orphans: orphans::Orphans,
     pub(super) reservations: Reservations,
     pub(super) migrations: shared_port::Migrations,
@@ -117,8 +116,7 @@ impl LogicalUnit {
             attentions: UnitAttentions::default(),
             tasks,
             order: TaskOrder::default(),
-            cached: unflushed::CachedWriters::default(),
-            lost: lost_writes::LostWrites::default(),
+            attachments: Attachments::default(),
             orphans: orphans::Orphans::default(),
             reservations: Reservations::default(),
             migrations: shared_port::Migrations::default(),
@@ -136,7 +134,7 @@ impl LogicalUnit {
         nexus.relative_target_port =
             self.groups.number_of(&nexus.target).unwrap_or(nexus.relative_target_port);
         self.groups.record_login(&nexus.initiator.name);
-        self.lost.attach(id, &nexus.initiator);
+        self.attachments.add_path(id, &nexus.initiator);
         self.aborts += 1;
         let slot = self.attentions.attach((nexus.initiator.clone(), nexus.target.clone()));
         self.nexuses.insert(
@@ -146,7 +144,7 @@ impl LogicalUnit {
                 nexus: Arc::new(nexus),
                 slot,
                 leaving: false,
-                is_read_only: false,
+                protection: protection::Protection::default(),
                 aborts: self.aborts,
             },
         );
@@ -154,7 +152,13 @@ impl LogicalUnit {
 
     /// Makes the LUN read-only for an attached nexus, before its first command.
     pub fn write_protect(&mut self, id: NexusId) {
-        self.nexuses.entry(id).and_modify(|attached| attached.is_read_only = true);
+        self.protect(id, protection::Protection { is_read_only: true, is_offline: false });
+    }
+
+    /// Sets the protection of an attached nexus, before its first command.
+    #[doc(hidden)]
+    pub fn protect(&mut self, id: NexusId, protection: protection::Protection) {
+        self.nexuses.entry(id).and_modify(|attached| attached.protection = protection);
     }
 
     /// Handles I_T nexus loss (SAM-5 §6.3.4): aborts its tasks and queues a unit attention for its next
@@ -170,7 +174,7 @@ impl LogicalUnit {
         }
         self.reservations.nexus_lost(id);
         self.migrations.nexus_lost(id);
-        self.lost.paths.remove(&id);
+        self.attachments.remove_path(id);
         self.state.preventing.remove(&id);
         self.copies.forget(id);
         aborted
@@ -446,11 +450,11 @@ impl LogicalUnit {
     /// Stores the command's reservation rule in `rule`.
     fn process(
         &mut self,
-        Attached { nexus, isid, slot, is_read_only, .. }: &Attached,
+        Attached { nexus, slot, protection, .. }: &Attached,
         command: &Command<'_>,
         rule: &mut ReservationRule,
     ) -> Outcome {
-        self.lost.observe(command.nexus, *isid, command.cdb);
+        self.attachments.observe(command.nexus, command.cdb);
         let opcode = command.cdb.first().copied().unwrap_or(0);
         let mmc = if self.state.device_type == DeviceType::Cd { Mmc::parse(command.cdb) } else { None };
         if !PASSES_UNIT_ATTENTION.contains(opcode)
@@ -494,7 +498,12 @@ impl LogicalUnit {
         if let Some(sense) = self.state.refusal(&self.config, info).filter(|_| !finds_path) {
             return Err(sense);
         }
-        if *is_read_only && protection::changes_unit(&self.config, info, &cdb) {
+        if protection.is_offline
+            && let Some(sense) = super::state::refusal_without_medium(&self.config, info)
+        {
+            return Err(sense);
+        }
+        if protection.is_read_only && protection::changes_unit(&self.config, info, &cdb) {
             return Err(protection::sense());
         }
         let attention = match cdb {
@@ -515,7 +524,7 @@ impl LogicalUnit {
             config,
             designators: &self.designators,
             nexus,
-            is_read_only: *is_read_only,
+            is_read_only: protection.is_read_only,
             command,
             state,
             ports,
@@ -557,9 +566,12 @@ impl LogicalUnit {
             // Report cancelled I/O as RESERVATION CONFLICT. Aborted commands never get here, so a reservation
             // change must have cancelled it.
             (_, MediaReply::GivenUp) => Refusal::Conflict.into(),
+            (Continuation::Synchronized(flush), MediaReply::Done) => {
+                self.attachments.end_flush(flush);
+                Ok(Next::Done(Completion::good()))
+            }
             (
                 Continuation::Complete
-                | Continuation::Synchronized
                 | Continuation::Compared { .. }
                 | Continuation::Ejected
                 | Continuation::SelfTested,
@@ -612,6 +624,10 @@ impl LogicalUnit {
         match outcome {
             Err(sense) => Step::Done(Completion::check_condition(sense)),
             Ok(Next::Done(completion)) => Step::Done(completion),
+            Ok(Next::NothingToFlush) if self.attachments.admit(nexus, &MediaOp::Flush) => {
+                Step::Done(Completion::good())
+            }
+            Ok(Next::NothingToFlush) => Step::Done(Completion::check_condition(attachments::WRITES_LOST)),
             Ok(Next::Change(change)) => {
                 self.apply(nexus, change);
                 Step::Done(Completion::good())
@@ -625,7 +641,7 @@ impl LogicalUnit {
                 self.tasks.insert(task, nexus, rule, Phase::DataOut(Some(of)));
                 Step::DataOut(len)
             }
-            Ok(Next::Media { op, then }) => {
+            Ok(Next::Media { op, mut then }) => {
                 // Reservations may have changed while the task waited for data or earlier I/O. Check them
                 // again, in the same call that inserts the task, so that a fence either rejects the task or
                 // drains it.
@@ -643,14 +659,22 @@ impl LogicalUnit {
                 // The claim metadata area is not cached, so none of its writes is ever lost.
                 let is_metadata = matches!(op, MediaOp::Read { offset, .. } | MediaOp::CompareAndWrite { offset, .. } if self.is_metadata(offset));
                 let is_data = on_medium && !is_metadata;
-                if is_data && let Some(sense) = self.check_lost_writes(nexus, &op) {
-                    return Step::Done(Completion::check_condition(sense));
+                if is_data && !self.attachments.admit(nexus, &op) {
+                    return Step::Done(Completion::check_condition(attachments::WRITES_LOST));
+                }
+                if let Continuation::Synchronized(flush) = &mut then {
+                    *flush = self.begin_flush();
                 }
                 if matches!(then, Continuation::Ejected) {
+                    if let Some(attached) = self.nexuses.get(&nexus) {
+                        self.attachments.detach(&attached.nexus.initiator.name);
+                    }
                     self.apply(nexus, Change::Medium(MediumState::Absent));
                 }
-                let may_cache = self.state.in_force(self.state.mode).write_cache
-                    && (!is_data || !op.is_cached_write() || self.note_cached_write(nexus));
+                let mut may_cache = self.state.in_force(self.state.mode).write_cache;
+                if is_data && op.changes_medium() {
+                    may_cache &= self.attachments.write(nexus, may_cache && op.is_cached_write());
+                }
                 let (op, then) = if may_cache { (op, then) } else { write_through(op, then) };
                 self.state.count(&op);
                 self.state.saving |= matches!(op, MediaOp::Save(_));

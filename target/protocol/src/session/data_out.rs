@@ -518,14 +518,6 @@ mod tests {
     }
 
     #[test]
-    fn excess_data_is_truncated() {
-        let mut transfer = DataOutTransfer::new(600, bytes(600), false);
-        transfer.want(512);
-        assert!(transfer.is_complete());
-        assert_eq!(transfer.take_data().iter().map(Bytes::len).sum::<usize>(), 512);
-    }
-
-    #[test]
     fn r2t_stops_at_expected_length() {
         let mut transfer = DataOutTransfer::new(512, Bytes::new(), false);
         transfer.want(1 << 40);

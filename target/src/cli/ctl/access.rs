@@ -30,8 +30,8 @@ pub(super) struct AccessArgs {
     /// Seconds to wait for initiators to log out before their sessions are dropped [default: 2]
     #[arg(long, value_name = "SECONDS", global = true)]
     within: Option<u16>,
-    /// Allow removing the last CHAP user, an entry or its restrictions, or mapping a different disk to a LUN
-    /// number that a logged-in initiator has seen
+    /// Allow removing the last CHAP user, an entry or its restrictions, cutting off a host that the command
+    /// does not name, or mapping a different disk to a LUN number that a logged-in initiator has seen
     #[arg(long, global = true)]
     force: bool,
     #[command(subcommand)]
@@ -102,8 +102,12 @@ struct SelectorArgs {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("protection").args(["read_only", "read_only_lun"]))]
 struct AllowArgs {
-    #[command(flatten)]
-    selector: SelectorArgs,
+    /// Name of the initiator. Several names get one entry each [default: any]
+    #[arg(value_name = "NAME", required_unless_present = "from")]
+    names: Vec<String>,
+    /// Source address or network of the initiator; may be repeated [default: any]
+    #[arg(long, value_name = "ADDR[/BITS]")]
+    from: Vec<Network>,
     /// Make LUN NUMBER visible to the initiator, optionally renumbered as SEEN; may be repeated [default:
     /// all]
     #[arg(long, value_name = "[SEEN=]NUMBER", value_parser = mapped_lun)]
@@ -153,22 +157,26 @@ fn account(user: &str, file: &Path) -> Result<Account, Failure> {
 }
 
 impl AllowArgs {
-    fn entry(&self) -> Result<Initiator, Failure> {
+    fn entries(&self) -> Result<Vec<Initiator>, Failure> {
         let mutual = self.mutual_user.as_ref().zip(self.mutual_secret_file.as_ref());
         if self.chap_user.len() != self.chap_secret_file.len() {
             return Err(Failure::Usage("give one --chap-secret-file for each --chap-user".into()));
         }
         let users = self.chap_user.iter().zip(&self.chap_secret_file);
         let luns = self.lun.iter().map(|&(number, lun)| MappedLun { number, lun });
-        Ok(Initiator {
-            name: self.selector.name.clone(),
-            from: texts(&self.selector.from),
+        let entry = Initiator {
+            name: None,
+            from: texts(&self.from),
             luns: (!self.lun.is_empty()).then(|| luns.collect()),
             read_only: self.read_only,
             read_only_luns: self.read_only_lun.clone(),
             chap: users.map(|(user, file)| account(user, file)).collect::<Result<_, _>>()?,
             mutual_chap: mutual.map(|(user, file)| account(user, file)).transpose()?,
-        })
+        };
+        if self.names.is_empty() {
+            return Ok(vec![entry]);
+        }
+        Ok(self.names.iter().map(|name| Initiator { name: Some(name.clone()), ..entry.clone() }).collect())
     }
 }
 
@@ -180,7 +188,7 @@ pub(super) fn run(context: &CtlContext, args: &AccessArgs) -> Result<(), Failure
     match &args.command {
         Command::Show if discovery => return context.get(&format!("{ROUTE}?discovery=true"), rules),
         Command::Show => return context.get(&of_target(ROUTE, args.target.as_deref()), rules),
-        Command::Allow(allow) => request.set_initiators.push(allow.entry()?),
+        Command::Allow(allow) => request.set_initiators = allow.entries()?,
         Command::Revoke(SelectorArgs { name, from }) => {
             request.remove_initiators.push(InitiatorSelector { name: name.clone(), from: texts(from) });
         }

@@ -18,7 +18,8 @@ use tokio::net::UnixStream;
 
 use crate::cli::Exit;
 use crate::limits::CONTROL_ANSWER_LEN_MAX;
-use crate::manager::refusal::Body;
+use crate::manager::refusal::ApiError;
+use crate::refusal::CTL;
 use crate::settings::control_socket::Reachable;
 use crate::settings::error::SettingError;
 use crate::tasks;
@@ -45,12 +46,12 @@ pub(in crate::cli) enum Failure {
     /// A local file of this command could not be written.
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
-    /// The server refused.
+    /// The command cannot be done.
     #[error("{0}")]
     Refused(String),
-    /// The server began the change, and failed.
-    #[error("{0}")]
-    Failed(String),
+    /// The server has refused or failed. `ctl` has the words that begin a `ctl` command for that server.
+    #[error("{}", error.for_terminal(&Vec::from_iter(ctl.iter().map(String::as_str))))]
+    Server { error: Box<ApiError>, ctl: Vec<String> },
     /// The connection closed before the response arrived.
     #[error("the server closed the connection before responding{}", if *.change { "; the request may have been applied: see `ctl status`" } else { "" })]
     Cut {
@@ -81,6 +82,15 @@ impl Failure {
         }
     }
 
+    /// Prints the failure.
+    pub(in crate::cli) fn report(&self) -> Exit {
+        match self {
+            // Each line is escaped already.
+            Self::Server { .. } => self.exit().with_error_lines(self),
+            _ => self.exit().with_error(self),
+        }
+    }
+
     /// Whether the server is not running.
     pub(super) const fn is_server_down(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Cut { .. })
@@ -91,11 +101,13 @@ impl Failure {
 #[derive(Debug)]
 pub(in crate::cli) struct Client {
     socket: PathBuf,
+    /// Whether `ctl` finds the socket without an option.
+    pub(super) is_default: bool,
 }
 
 impl Client {
     pub(in crate::cli) const fn new(socket: PathBuf) -> Self {
-        Self { socket }
+        Self { socket, is_default: false }
     }
 
     pub(in crate::cli) fn get<A: DeserializeOwned>(&self, path: &str) -> Result<A, Failure> {
@@ -121,7 +133,7 @@ impl Client {
         let stream = self.runtime()?.block_on(async {
             let response = self.send(head, body).await?;
             if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                content(response).await?;
+                self.content(response).await?;
                 return Err(Failure::invalid_response("use the `backup` command of its release"));
             }
             let upgraded = hyper::upgrade::on(response).await.map_err(Failure::invalid_response)?;
@@ -137,7 +149,24 @@ impl Client {
 
     fn exchange(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes, Failure> {
         let head = Request::builder().method(method).uri(path);
-        self.runtime()?.block_on(async { content(self.send(head, body).await?).await })
+        self.runtime()?.block_on(async { self.content(self.send(head, body).await?).await })
+    }
+
+    /// The body of a successful response.
+    async fn content(&self, response: Response<Incoming>) -> Result<Bytes, Failure> {
+        let status = response.status();
+        let body = Limited::new(response.into_body(), CONTROL_ANSWER_LEN_MAX).collect().await;
+        let body = body.map_err(Failure::invalid_response)?.to_bytes();
+        if status == StatusCode::OK {
+            return Ok(body);
+        }
+        let body = serde_json::from_slice(&body)
+            .map_err(|_| Failure::MalformedResponse(format!("status {status}")))?;
+        let mut ctl = Vec::from(CTL.map(String::from));
+        if !self.is_default {
+            ctl.extend(["--socket".into(), self.socket.to_string_lossy().into_owned()]);
+        }
+        Err(Failure::Server { error: Box::new(ApiError::of_response(status, body)), ctl })
     }
 
     fn runtime(&self) -> Result<tokio::runtime::Runtime, Failure> {
@@ -179,21 +208,6 @@ impl Client {
             .map_err(Failure::invalid_response)?;
         sender.send_request(request).await.map_err(|_| cut)
     }
-}
-
-/// The body of a successful response.
-async fn content(response: Response<Incoming>) -> Result<Bytes, Failure> {
-    let status = response.status();
-    let body = Limited::new(response.into_body(), CONTROL_ANSWER_LEN_MAX).collect().await;
-    let body = body.map_err(Failure::invalid_response)?.to_bytes();
-    if status == StatusCode::OK {
-        return Ok(body);
-    }
-    Err(match serde_json::from_slice::<Body>(&body) {
-        Ok(Body { error, .. }) if status == StatusCode::INTERNAL_SERVER_ERROR => Failure::Failed(error),
-        Ok(Body { error, .. }) => Failure::Refused(error),
-        Err(_) => Failure::MalformedResponse(format!("status {status}")),
-    })
 }
 
 #[cfg(test)]

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use super::client::Failure;
 use super::{CtlContext, absolute, progress, show};
 use crate::image::Format;
-use crate::manager::convert::{ConvertLun, DetachLun, LunConverted};
-use crate::manager::listing::{ListedLun, LunList};
+use crate::manager::luns::convert::{ConvertLun, DetachLun, LunConverted};
+use crate::manager::status::listing::{ListedLun, LunList};
 
 /// Move a LUN to a new file, in any format and on any file system, while I/O continues. It keeps its identity, reservations and
 /// claims. The original is kept, but no longer served
@@ -52,17 +52,19 @@ impl ConvertArgs {
     }
 }
 
-fn converted(LunConverted { lun, path, size, original, leftovers, disk }: &LunConverted) -> String {
+fn converted(LunConverted { lun, path, size, original, leftovers, rescued, disk }: &LunConverted) -> String {
     let Some(original) = original else { return format!("{lun}: no longer being converted") };
     let word = |path: &Path| shell(&path.to_string_lossy());
-    let mut lines = vec![
-        format!("{lun}: converted: {}, {}", path.display(), size::display(*size)),
-        format!("The original {} is kept, but will not be served again.", original.display()),
-    ];
+    let mut lines = vec![format!("{lun}: converted: {}, {}", path.display(), size::display(*size))];
+    lines.push(if *rescued {
+        format!("The original was no longer at {}.", original.display())
+    } else {
+        format!("The original {} is kept, but will not be served again.", original.display())
+    });
     if !leftovers.is_empty() {
         let files = Vec::from_iter(leftovers.iter().map(|file| word(file)));
         lines.push(format!("To free its space: rm {}", files.join(" ")));
-    } else if original.is_file() {
+    } else if original.is_file() && !rescued {
         lines.push("Snapshots or clones may need it.".into());
     }
     lines.extend(

@@ -6,8 +6,8 @@ use clap::Args;
 
 use super::client::Failure;
 use super::{CtlContext, absolute, show};
-use crate::manager::delete::{DeleteLun, LunDeleted};
-use crate::manager::relocate::RenameLun;
+use crate::manager::luns::delete::{DeleteLun, LunDeleted};
+use crate::manager::luns::relocate::RenameLun;
 
 /// Rename a LUN's image, with its state and snapshots, while I/O continues
 #[derive(Debug, Args)]
@@ -31,9 +31,7 @@ impl RenameArgs {
 pub(super) struct DeleteArgs {
     /// TARGET/NUMBER, or NUMBER if only one target is served
     lun: String,
-    /// Only check, and list what would be removed
-    #[arg(long)]
-    dry_run: bool,
+
     /// Delete it even if it has registrations, or an initiator that has written to it is logged in
     #[arg(long)]
     force: bool,
@@ -41,11 +39,10 @@ pub(super) struct DeleteArgs {
 
 impl DeleteArgs {
     pub(super) fn run(&self, context: &CtlContext) -> Result<(), Failure> {
-        let request =
-            DeleteLun { lun: self.lun.clone(), dry_run: self.dry_run, force: self.force, fingerprint: None };
+        let request = DeleteLun { lun: self.lun.clone(), force: self.force, fingerprint: None };
         context.change("/v1/luns/delete", &request, |LunDeleted { lun, removed }| {
             let paths: String = removed.iter().map(|path| format!("\n  {}", path.display())).collect();
-            format!("{lun}: {}:{paths}", if self.dry_run { "would remove" } else { "deleted; removed" })
+            format!("{lun}: deleted; removed:{paths}")
         })
     }
 }

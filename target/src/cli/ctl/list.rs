@@ -3,7 +3,7 @@
 use lunkeep_common::config::size;
 
 use super::table::{aligned, label};
-use crate::manager::listing::{ListedLun, ListedTarget, LunList, TargetList};
+use crate::manager::status::listing::{ListedLun, ListedTarget, LunList, TargetList};
 
 fn bytes(count: Option<u64>) -> String {
     count.map_or("-".into(), size::display)

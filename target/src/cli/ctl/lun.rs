@@ -11,17 +11,17 @@ use serde_json::{Map, Value};
 use super::client::Failure;
 use super::convert::{ConvertArgs, DetachArgs};
 use super::files::{DeleteArgs, RenameArgs};
-use super::{CtlContext, absolute, list, of_target, save, show};
+use super::{CtlContext, absolute, list, of_target, show};
 use crate::cli::output;
 use crate::cli::serve::help::disk_help;
 use crate::image::{DiskFormat, Format};
-use crate::manager::clones::{CloneLun, Cloned};
-use crate::manager::io::LunLimits;
-use crate::manager::listing::LunList;
-use crate::manager::lost_writes::ClearLoss;
+use crate::manager::luns::clones::{CloneLun, Cloned};
+use crate::manager::luns::limit::LunLimits;
+use crate::manager::luns::lost_writes::ClearLoss;
 use crate::manager::model;
 use crate::manager::model::{AddLun, NewLun};
 use crate::manager::snapshots::model::LunReset;
+use crate::manager::status::listing::LunList;
 use crate::settings::io;
 use crate::settings::lun::{Effect, Kind, LunOption, LunSettings, OPTIONS};
 use crate::settings::paths::{is_nbd, is_rbd, nbd_url};
@@ -40,7 +40,7 @@ pub(super) enum Command {
     Detach(DetachArgs),
     Convert(ConvertArgs),
     Rename(RenameArgs),
-    Remove(NameArgs),
+    Remove(RemoveArgs),
     Delete(DeleteArgs),
     #[command(alias = "resize")]
     Grow(GrowArgs),
@@ -84,6 +84,9 @@ pub(super) struct AddArgs {
     /// Share an existing LUN
     #[arg(long, value_name = "TARGET/NUMBER")]
     same_as: Option<LunAddress>,
+    /// With --same-as: reject writes through the new LUN
+    #[arg(long, conflicts_with = "disk")]
+    read_only: bool,
     #[command(flatten)]
     place: PlaceArgs,
 }
@@ -145,9 +148,12 @@ impl CloneArgs {
 
 /// Remove a LUN. Returns when its I/O has finished and the image is closed
 #[derive(Debug, Args)]
-pub(super) struct NameArgs {
+pub(super) struct RemoveArgs {
     /// TARGET/NUMBER, or NUMBER if only one target is served
     lun: String,
+    /// Remove it even if a logged-in initiator has written to it, or its deleted image has the only copy of its data
+    #[arg(long)]
+    force: bool,
 }
 
 /// Grow a LUN
@@ -187,6 +193,9 @@ pub(super) struct UpdateArgs {
     /// t10_id=TEXT, vendor=TEXT, product=TEXT, revision=TEXT. `ro=false` clears a flag, and `serial=` restores a default
     #[arg(value_name = "OPTION[=VALUE],...", required = true, value_delimiter = ',', value_parser = updated_option)]
     options: Vec<(String, Value)>,
+    /// Make it read-only even if a logged-in initiator has written to it
+    #[arg(long)]
+    force: bool,
 }
 
 /// Converts an option to its key and value in a request.
@@ -255,7 +264,7 @@ pub(super) struct ClearLossArgs {
 pub(super) struct EjectArgs {
     /// TARGET/NUMBER, or NUMBER if only one target is served
     lun: String,
-    /// Eject even if a logged-in initiator has written to the medium, or prevents its removal
+    /// Eject even if a logged-in initiator has written to the medium or prevents its removal, or its file was deleted
     #[arg(long)]
     force: bool,
 }
@@ -287,7 +296,13 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
             let lun = match (&args.disk, &args.same_as) {
                 (Some(disk), _) => new_lun(disk)?,
                 (None, same_as) => {
-                    NewLun { same_as: same_as.as_ref().map(ToString::to_string), ..NewLun::default() }
+                    let options =
+                        (&LunSettings { read_only: args.read_only, ..LunSettings::default() }).into();
+                    NewLun {
+                        same_as: same_as.as_ref().map(ToString::to_string),
+                        options,
+                        ..NewLun::default()
+                    }
                 }
             };
             context.change("/v1/luns", &args.place.request(lun), show::lun_changed("served"))
@@ -298,8 +313,8 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
         Command::Convert(args) => args.run(context),
         Command::Rename(args) => args.run(context),
         Command::Delete(args) => args.run(context),
-        Command::Remove(NameArgs { lun }) => {
-            let request = model::LunName { lun: lun.clone(), fingerprint: None };
+        Command::Remove(RemoveArgs { lun, force }) => {
+            let request = model::RemoveLun { lun: lun.clone(), fingerprint: None, force: *force };
             context.change("/v1/luns/remove", &request, show::lun_removed)
         }
         Command::Grow(GrowArgs { lun, size }) => {
@@ -318,9 +333,10 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
             let request = LunLimits { lun: lun.clone(), iops: *iops, bandwidth: *bandwidth };
             context.change("/v1/luns/limit", &request, show::limits)
         }
-        Command::Update(UpdateArgs { lun, options }) => {
-            let request =
-                Map::from_iter(options.iter().cloned().chain([("lun".into(), lun.as_str().into())]));
+        Command::Update(UpdateArgs { lun, options, force }) => {
+            let mut request = Map::from_iter(options.iter().cloned());
+            request.insert("lun".into(), lun.as_str().into());
+            request.extend(force.then(|| ("force".into(), true.into())));
             context.change("/v1/luns/update", &request, show::lun_changed("updated"))
         }
         Command::Snapshot(SnapshotArgs { lun, name }) => {
@@ -343,9 +359,7 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
         }
         Command::Eject(EjectArgs { lun, force }) => {
             let request = model::ForceLun { lun: lun.clone(), force: *force };
-            context
-                .post("/v1/luns/eject", &request, show::lun_changed("ejected"))
-                .inspect(|()| save::note_medium())
+            context.post("/v1/luns/eject", &request, show::lun_changed("ejected"))
         }
         Command::Insert(args) => {
             let request = model::InsertMedium {
@@ -356,9 +370,7 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
                 read_only: args.read_only,
                 force: args.force,
             };
-            context
-                .post("/v1/luns/insert", &request, show::lun_changed("in"))
-                .inspect(|()| save::note_medium())
+            context.change("/v1/luns/insert", &request, show::lun_changed("in"))
         }
     }
 }

@@ -9,6 +9,7 @@ mod gateway;
 mod group;
 mod list;
 mod lun;
+mod preview;
 mod progress;
 mod save;
 mod session;
@@ -29,6 +30,7 @@ use serde::de::DeserializeOwned;
 
 use super::{Exit, output};
 use crate::http::registry;
+use crate::http::routes::{Kind, ROUTES};
 use crate::manager::model;
 use crate::settings::control_socket;
 use crate::store::StateLocation;
@@ -48,7 +50,10 @@ pub(super) struct CtlArgs {
     #[arg(long, global = true)]
     json: bool,
 
-    /// Do not save the change (access; lun add, clone, remove, limit and update; target add, login, redirect and remove)
+    /// Make all checks of a change, and show the disks, files and hosts that it would affect
+    #[arg(long, global = true)]
+    dry_run: bool,
+    /// Do not save the change to the configuration file
     #[arg(long, global = true, conflicts_with = "save")]
     temporary: bool,
 
@@ -101,7 +106,11 @@ enum Command {
     Save,
     Drain(DrainArgs),
     /// Stop the server as SIGTERM does, and wait until it has ended
-    Stop,
+    Stop {
+        /// Stop even if a deleted image has the only copy of its data
+        #[arg(long)]
+        force: bool,
+    },
     /// LUNs: list, add, clone, detach, convert, remove, grow, limit, update, snapshot, reset, reopen, eject, insert
     #[command(subcommand)]
     Lun(lun::Command),
@@ -168,7 +177,8 @@ struct ReloadArgs {
     /// Show changes without applying them
     #[arg(long)]
     check: bool,
-    /// Reuse LUN numbers even if logged-in initiators have seen different disks at those numbers
+    /// Go on even if a logged-in initiator has seen a different disk at a LUN number, a writing host is cut off, or
+    /// the only copy of some data is dropped
     #[arg(long)]
     force: bool,
 }
@@ -221,6 +231,7 @@ struct CtlContext {
     json: bool,
     /// `--temporary` or `--save`.
     temporary: Option<bool>,
+    dry_run: bool,
     watch: Option<Duration>,
 }
 
@@ -261,6 +272,7 @@ impl CtlContext {
     /// Sends a GET and returns the response without printing it.
     fn fetch<A: DeserializeOwned>(&self, path: &str) -> Result<A, Failure> {
         self.refuse_save()?;
+        self.refuse_dry_run()?;
         self.client.get(path)
     }
 
@@ -315,15 +327,42 @@ impl CtlContext {
         }
     }
 
+    /// Sends a change that is not part of the configuration.
     fn post<A: DeserializeOwned>(
         &self,
         path: &str,
         request: &impl Serialize,
         show: impl FnOnce(&A) -> String,
     ) -> Result<(), Failure> {
-        self.once()?;
         self.refuse_save()?;
-        self.print(self.client.post(path, request)?, show)
+        self.send(path, serde_json::to_value(request)?, show)
+    }
+
+    /// Prints the response to a POST, which after `--dry-run` is a preview.
+    fn send<A: DeserializeOwned>(
+        &self,
+        path: &str,
+        mut request: serde_json::Value,
+        show: impl FnOnce(&A) -> String,
+    ) -> Result<(), Failure> {
+        self.once()?;
+        if !self.dry_run {
+            return self.print(self.client.post(path, &request)?, show);
+        }
+        if !ROUTES.iter().any(|route| route.path == path && route.kind != Kind::Plain) {
+            self.refuse_dry_run()?;
+        }
+        request["dry_run"] = true.into();
+        self.print(self.client.post(path, &request)?, preview::show)
+    }
+
+    fn refuse_dry_run(&self) -> Result<(), Failure> {
+        if self.dry_run {
+            return Err(Failure::Usage(
+                "--dry-run works only with changes, apart from `fault` and `snapshot cancel`".into(),
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -333,7 +372,10 @@ pub(super) fn run(args: &CtlArgs) -> Exit {
     let done = args.place.socket().and_then(|socket| {
         let watch = args.watch.map(Duration::from_secs);
         let temporary = (args.temporary || args.save).then_some(args.temporary);
-        let context = CtlContext { client: Client::new(socket), json: args.json, temporary, watch };
+        let Place { socket: named, state, image } = &args.place;
+        let mut client = Client::new(socket);
+        client.is_default = named.is_none() && state.is_none() && image.is_none();
+        let context = CtlContext { client, json: args.json, temporary, dry_run: args.dry_run, watch };
         match &args.command {
             Command::Status => context.get("/v1/status", table::status),
             Command::Reservations(ReservationsArgs { lun: Some(lun), history: Some(limit) }) => {
@@ -352,7 +394,7 @@ pub(super) fn run(args: &CtlArgs) -> Exit {
             Command::Reload(ReloadArgs { check, force }) => {
                 context.post("/v1/reload", &model::Reload { check: *check, force: *force }, show::reloaded)
             }
-            Command::Stop => stop::run(&context),
+            Command::Stop { force } => stop::run(&context, *force),
             Command::Save => save::all(&context),
             Command::Lun(command) => lun::run(&context, command),
             Command::Snapshot(args) => snapshot::run(&context, args),
@@ -364,14 +406,7 @@ pub(super) fn run(args: &CtlArgs) -> Exit {
             Command::Fault(command) => fault::run(&context, command),
         }
     });
-    match (done, &args.command) {
-        (Ok(()), _) => Exit::Success,
-        // These can report several errors, one per line. The server has already escaped each line.
-        (Err(failure), Command::Reload(_) | Command::Save | Command::Group(_)) => {
-            failure.exit().with_error_lines(failure)
-        }
-        (Err(failure), _) => failure.exit().with_error(failure),
-    }
+    done.map_or_else(|failure| failure.report(), |()| Exit::Success)
 }
 
 /// Escapes the control characters in every string of a response, before it is laid out in lines and columns.

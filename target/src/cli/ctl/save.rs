@@ -6,8 +6,7 @@ use serde::de::DeserializeOwned;
 use super::CtlContext;
 use super::client::Failure;
 use crate::cli::output;
-use crate::manager::health::Status;
-use crate::manager::save::{Save, Saved};
+use crate::manager::save::{Save, Saved, Unsaved};
 
 impl CtlContext {
     /// Changes a LUN, a target or access rules. The server saves the change unless it is temporary.
@@ -17,14 +16,14 @@ impl CtlContext {
         request: &impl Serialize,
         show: impl FnOnce(&A) -> String,
     ) -> Result<(), Failure> {
-        self.once()?;
         let mut request = serde_json::to_value(request)?;
         if let Some(temporary) = self.temporary {
             request["temporary"] = temporary.into();
         }
-        self.print(self.client.post(path, &request)?, show)?;
-        let status = self.client.get::<Status>("/v1/status");
-        if status.is_ok_and(|status| !status.temporary.is_empty()) {
+        self.send(path, request, show)?;
+        if !self.dry_run
+            && self.client.get::<Unsaved>("/v1/save").is_ok_and(|unsaved| !unsaved.temporary.is_empty())
+        {
             output::note(
                 "the server has temporary changes, which last until it stops; `ctl status` lists them",
             );
@@ -34,7 +33,7 @@ impl CtlContext {
 
     /// Rejects `--save` and `--temporary`, for the commands that do not change the configuration.
     pub(super) fn refuse_save(&self) -> Result<(), Failure> {
-        const USAGE: &str = "--temporary and --save work only with lun add, clone, rename, convert, remove, delete, limit and update, target add, login, redirect and remove, and changes of access";
+        const USAGE: &str = "--temporary and --save work only with lun add, clone, rename, convert, remove, delete, limit, update and insert, target add, login, redirect and remove, and changes of access";
         self.temporary.map_or(Ok(()), |_| Err(Failure::Usage(USAGE.into())))
     }
 }
@@ -47,8 +46,4 @@ pub(super) fn all(context: &CtlContext) -> Result<(), Failure> {
             saved => format!("Saved in {}:\n  {}", file.display(), saved.join("\n  ")),
         }
     })
-}
-
-pub(super) fn note_medium() {
-    output::note("this change is temporary: after a restart the LUN has its configured image again");
 }

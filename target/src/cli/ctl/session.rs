@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::{ArgGroup, Args, Subcommand};
 use lunkeep_common::name::IscsiName;
-use lunkeep_console::output_file::OutputFile;
+use lunkeep_host::output_file::OutputFile;
 
 use super::client::Failure;
 use super::{CtlContext, EVENTS_WAIT, show};

@@ -1,6 +1,6 @@
 //! Formats the server's responses as text.
 
-use crate::manager::io::LunLimits;
+use crate::manager::luns::limit::LunLimits;
 use crate::manager::model;
 use crate::settings::paths::is_rbd;
 use crate::volume::create::child::parent_has_moved;

@@ -51,6 +51,9 @@ enum Command {
     Delete {
         /// Snapshot name
         name: String,
+        /// Delete it even if Lunkeep has no record of taking it, so that only the name of its file says so
+        #[arg(long)]
+        force: bool,
     },
     /// Stop the merge of a snapshot that is being deleted. `delete` or a restart resumes it
     Cancel {
@@ -106,22 +109,26 @@ pub(super) fn run(
         }
         Command::Cancel { name } => context.post(
             "/v1/snapshots/cancel",
-            &DeleteSnapshot { target, name: name.clone() },
+            &DeleteSnapshot { target, name: name.clone(), force: false },
             |done: &SnapshotChanged| match done.changed[..] {
                 [] => format!("the merge of snapshot {} had finished", done.name),
                 _ => changed(done, "stopped merging"),
             },
         ),
-        Command::Delete { name } => {
+        Command::Delete { name, force } => {
             let merged = || {
                 let all = context.fetch::<TargetSnapshots>(&list).ok()?;
                 all.snapshots.iter().find_map(|own| own.progress)
             };
             progress::show("merging", merged, |clear| {
-                context.post("/v1/snapshots/delete", &DeleteSnapshot { target, name: name.clone() }, |done| {
-                    clear();
-                    changed(done, "deleted")
-                })
+                context.post(
+                    "/v1/snapshots/delete",
+                    &DeleteSnapshot { target, name: name.clone(), force: *force },
+                    |done| {
+                        clear();
+                        changed(done, "deleted")
+                    },
+                )
             })
         }
     }

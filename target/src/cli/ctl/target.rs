@@ -69,6 +69,9 @@ pub(super) struct AddArgs {
     /// Portal group that exposes the target; may be repeated [default: all]
     #[arg(long, value_name = "TAG")]
     portal_group: Vec<u16>,
+    /// Reuse a LUN number even if initiators of a gateway have seen a different disk at that number
+    #[arg(long)]
+    force: bool,
 }
 
 /// Remove a target. Its initiators are asked to log out, and dropped if they do not
@@ -80,6 +83,9 @@ pub(super) struct RemoveArgs {
     /// Seconds to wait for initiators to log out [default: 2]
     #[arg(long, value_name = "SECONDS")]
     within: Option<u16>,
+    /// Remove it even if a logged-in initiator has written to it, or a deleted image has the only copy of its data
+    #[arg(long)]
+    force: bool,
 }
 
 const LOGIN: &str = "/v1/targets/login";
@@ -107,10 +113,11 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
                 login: args.access.login.clone(),
                 portal_groups: args.portal_group.clone(),
                 redirect: None,
+                force: args.force,
             };
             context.change("/v1/targets", &request, |added: &model::TargetChanged| {
                 if !args.access.has_rule() {
-                    output::note("only this host may log in; to admit another, use `ctl access allow NAME`");
+                    output::note("only the server's user and root on this host may log in; to admit others, use `ctl access allow NAME`");
                 }
                 format!("{}: served", added.name)
             })
@@ -125,8 +132,8 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
             let request = model::RedirectTarget { name: args.name.to_string(), redirect };
             context.change("/v1/targets/redirect", &request, show::redirected)
         }
-        Command::Remove(RemoveArgs { name, within }) => {
-            let request = model::RemoveTarget { name: name.to_string(), within: *within };
+        Command::Remove(RemoveArgs { name, within, force }) => {
+            let request = model::RemoveTarget { name: name.to_string(), within: *within, force: *force };
             context.change("/v1/targets/remove", &request, |removed: &model::TargetChanged| {
                 format!("{}: removed; {}", removed.name, show::ended(&removed.sessions))
             })

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use clap::Args;
+use lunkeep_host::replace::{file_at, leads_to};
 use serde_json::json;
 
 use super::super::output;
@@ -23,12 +24,13 @@ use crate::image::{
     Access, BlockFile, CreateOptions, Disk, DiskFormat, Environment, Format, Geometry, OpenErrorKind,
 };
 use crate::settings::paths::real_name;
+use crate::store::lun_folder::refuse_reserved_name;
 use crate::store::lun_folder::transfer::{copy_to, would_lift_fences};
 use crate::store::lun_folder::{Keep, StoredState, beside};
-use crate::store::replace::{file_at, leads_to};
 use crate::store::snapshots::refuse_deleted;
 use crate::store::{LunFolder, StateLocation};
 use crate::volume::change::state::with_registrations;
+use crate::volume::change::unserved;
 use crate::volume::error::VolumeError;
 use crate::volume::formats;
 use crate::volume::open::sector_size;
@@ -143,6 +145,7 @@ pub(super) fn convert(args: &ConvertArgs, stop: &AtomicBool) -> Result {
     let (format, geometry) = match rbd::name_of(to)? {
         Some(name) => (None, to_rbd(args, name, stop)?),
         None => {
+            refuse_reserved_name(to).map_err(other)?;
             let format = args.new.format(to)?;
             (Some(format), to_file(args, format, stop)?)
         }
@@ -256,6 +259,10 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
         }
         None => Ok(()),
     }?;
+    // The disk that had this name keeps its state.
+    if input.state.is_none() {
+        unserved::replace_content(&place)?;
+    }
     new.commit(existing)?;
     if let Some(state) = &input.state {
         drop(mark::initialize(&name, state.identity.naa, &name));

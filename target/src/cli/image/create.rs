@@ -1,7 +1,7 @@
 //! `image create`.
 
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
 use serde_json::json;
@@ -13,8 +13,11 @@ use super::{NewImageArgs, OutputArgs, bytes, must_not_exist, work};
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::backend::file::{HostEnvironment, ParentFolders};
 use crate::image::Format;
+use crate::store::lun_folder::refuse_reserved_name;
 use crate::volume::create::child;
 use lunkeep_common::config::size;
+
+use crate::volume::change::unserved;
 
 /// Create an empty image. An existing file is never overwritten
 #[derive(Clone, Debug, Args)]
@@ -43,19 +46,15 @@ pub(super) fn create(args: &CreateArgs, stop: &AtomicBool) -> Result {
     }
     let format = args.new.format(path)?;
     must_not_exist(path, "; nothing was changed")?;
+    refuse_reserved_name(path).map_err(super::error::other)?;
+    // A deleted image may have left its state, which the new one inherits.
+    let proceed = || work::unless_stopped(stop, path).and_then(|()| unserved::replace_content(path));
     if let Some(parent) = &args.parent {
         let folders = ParentFolders::new(&args.parents.parent_dir)?;
-        let proceed = || work::unless_stopped(stop, path);
+        let is_stopped = || stop.load(Ordering::Relaxed);
         let like = (args.size, args.new.block_size);
-        let (size, _) = child::create(
-            path,
-            format,
-            parent,
-            like,
-            &folders,
-            Existing::Keep,
-            (&|| proceed().is_err(), proceed),
-        )?;
+        let (size, _) =
+            child::create(path, format, parent, like, &folders, Existing::Keep, (&is_stopped, proceed))?;
         warn_if_unrecorded(parent, format, path);
         return args.output.say(
             &json!({
@@ -68,7 +67,7 @@ pub(super) fn create(args: &CreateArgs, stop: &AtomicBool) -> Result {
     let new = NewFile::beside(path)?;
     let options = args.new.options(size);
     format.create(&*new.file(), &options, &HostEnvironment).map_err(at(path.display()))?;
-    work::unless_stopped(stop, path)?;
+    proceed()?;
     new.commit(Existing::Keep)?;
     // Report a raw image as neither fixed nor dynamic, because its allocation is up to the file system.
     let kind = match (format, args.new.fixed) {

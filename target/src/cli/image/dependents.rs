@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
+use lunkeep_host::replace::probe;
 use serde_json::json;
 
 use super::OutputArgs;
@@ -13,7 +14,6 @@ use crate::backend::file::host_file::mark;
 use crate::backend::file::{HostFile, host_children};
 use crate::cli::output;
 use crate::image::{Access, Format};
-use crate::store::replace::probe;
 use crate::volume::rules::dependents::{self, Dependents, DependentsError};
 use crate::volume::rules::index;
 

@@ -15,6 +15,7 @@ use crate::image::{
     Access, BlockFile, Disk, DiskFormat, Environment, FileKey, Format, Lineage, OpenError, padded_file, raw,
 };
 use crate::limits::UNPACKED_LEN_DEFAULT;
+use crate::volume::change::unserved;
 use crate::volume::error::VolumeError;
 use crate::volume::source::{Request, Source};
 use crate::volume::{formats, images};
@@ -99,16 +100,7 @@ impl SourceArgs {
             size_option: "--max-unpacked",
         };
         let format = copy.and_then(|copy| copy.format);
-        let source = work::with_activities(stop, |progress| request.open_for(format, progress))?;
-        if let DiskFormat::Builtin(format) = source.format {
-            if source.containers.is_empty() {
-                note_unflushed(&source.file, format);
-            }
-            if let Err(error) = images::refuse_unrecovered_backing(&source.file, format, &source.lineage) {
-                output::note(error);
-            }
-        }
-        Ok(source)
+        Ok(work::with_activities(stop, |progress| request.open_for(format, progress))?)
     }
 }
 
@@ -117,16 +109,27 @@ fn refuse_rbd(path: &Path) -> Result {
     Err(Error::Rbd(name))
 }
 
-/// Warns if a killed server left acknowledged but unflushed writes, which are not visible when reading
-/// `file`.
+/// Warns if a killed server left acknowledged but unflushed writes, which are not in `file` yet.
 fn note_unflushed(file: &Arc<HostFile>, format: Format) {
     // Also warn if the check fails, for example for lack of permission, since there may be unflushed writes.
     if images::recover_unflushed(file, format, Access::ReadOnly).unwrap_or(true) {
         output::note(format_args!(
-            "{}: the `serve` that had it open was killed; unflushed writes are not visible until the image is served \
-             or modified again",
+            "{}: the `serve` that had it open was killed; its unflushed writes are in the sidecar until the image is \
+             served or modified again",
             file.path().display()
         ));
+    }
+}
+
+/// The command opens the file again afterwards, so that its own changes do not pass for a server's.
+fn close_after_kill(path: &Path, format: Option<Format>, folders: &Arc<ParentFolders>) -> Result {
+    let file = Arc::new(HostFile::open(path, Access::ReadWrite)?);
+    // The caller reports a format that is not recognized.
+    match formats::detect(&file, format.map(DiskFormat::from)).and_then(|found| found.builtin()) {
+        Ok(format @ (Format::Raw | Format::Vhd | Format::Vhdx)) => {
+            Ok(unserved::close_after_kill(&file, format, folders)?)
+        }
+        _ => Ok(()),
     }
 }
 
@@ -139,6 +142,9 @@ pub(super) fn open(
 ) -> Result<Opened> {
     refuse_rbd(path)?;
     let folders = ParentFolders::new(&parents.parent_dir)?;
+    if access == Access::ReadWrite {
+        close_after_kill(path, format, &folders)?;
+    }
     let host = Arc::new(HostFile::open(path, access)?);
     let lineage = folders.lineage(&host).map_err(at(path.display()))?;
     let key = host.key().map_err(at(path.display()))?;

@@ -15,6 +15,7 @@ use crate::backend::file::HostFile;
 use crate::backend::file::host_parents;
 use crate::image::{Access, Format, OpenErrorKind, chain, rebase, unclosed_parent, vhd, vhdx};
 use crate::store::snapshots::{is_backup, refuse_pending};
+use crate::volume::change::unserved;
 use crate::volume::create::child::{may_have_child, parent_identity, recover_parent};
 use crate::volume::error::VolumeError;
 use crate::volume::formats;
@@ -112,6 +113,7 @@ pub(super) fn rebase(args: &RebaseArgs, stop: &AtomicBool) -> Result {
         args.children.allow_change(&opened.host, format)?;
         // Also if no child was found, because some cannot be recorded.
         break_children(&opened)?;
+        unserved::replace_content(&image.path)?;
     }
     if !args.unchecked {
         Dependents::default()

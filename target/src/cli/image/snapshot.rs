@@ -13,11 +13,14 @@ use super::error::{Error, Result, at, other};
 use super::open::Opened;
 use super::tools::ImageArg;
 use super::{OutputArgs, bytes, work};
+use crate::backend::file::HostEnvironment;
 use crate::backend::file::host_file::mark;
 use crate::backend::file::new_file::{can_be_renamed, folder_of, imitate, replace};
+use crate::image::Environment as _;
 use crate::image::{Access, BlockFile, Lineage, chain, merge, vhd};
 use crate::settings::paths::real_name;
-use crate::store::snapshots::refuse_pending;
+use crate::store::snapshots::{Catalog, Entry, OFFLINE, name_of, refuse_pending};
+use crate::volume::change::unserved;
 use crate::volume::create::child::{self, Current, may_have_child, parent_has_moved, snapshot_path};
 use crate::volume::rules::dependents::{self, Dependents};
 
@@ -55,6 +58,9 @@ pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result {
     let size = current(&path, &opened)
         .snapshot(&base, vhd::Checksum::Now, proceed, |_, size| Ok(size))
         .map_err(|failed| failed.error)?;
+    if let (Some(name), Ok(identity)) = (name_of(&path, &base), format.identity(&opened.file)) {
+        record(&path, name, identity)?;
+    }
     let children = format.identity(&opened.file).ok().map(|id| Dependents::default().find(&base, format, id));
     let mut children = children.and_then(Result::ok).map(|family| family.children).unwrap_or_default();
     children.retain(|child| *child != real_name(&path));
@@ -73,6 +79,23 @@ pub(super) fn snapshot(args: &SnapshotArgs, stop: &AtomicBool) -> Result {
     )
 }
 
+/// Lists the new snapshot `name` in the catalog of `image`, so that a server may delete it.
+fn record(image: &Path, name: String, identity: Uuid) -> Result {
+    let entry = Entry {
+        name,
+        set: OFFLINE,
+        luns: 1,
+        created: HostEnvironment.unix_time(),
+        identity: identity.to_string(),
+        deleting: false,
+    };
+    let add = |catalog: &mut Catalog| {
+        catalog.snapshots.retain(|earlier| earlier.name != entry.name);
+        catalog.snapshots.push(entry);
+    };
+    Catalog::update(&real_name(image), add).map_err(other)
+}
+
 fn current<'a>(path: &'a Path, opened: &'a Opened) -> Current<'a> {
     Current { path, format: opened.format, file: &opened.host, parents: &opened.folders }
 }
@@ -82,6 +105,9 @@ fn current<'a>(path: &'a Path, opened: &'a Opened) -> Current<'a> {
 pub(super) struct ResetArgs {
     #[command(flatten)]
     image: ImageArg,
+    /// Reset the disk even if an initiator has it reserved
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     children: ChildrenArgs,
     #[command(flatten)]
@@ -96,7 +122,11 @@ pub(super) fn reset(args: &ResetArgs, stop: &AtomicBool) -> Result {
     let current = current(&path, &opened);
     let parent = current.base()?;
     args.children.allow_change(&opened.host, opened.format)?;
-    current.reset(|| work::unless_stopped(stop, &path), |_, _| Ok(())).map_err(|failed| failed.error)?;
+    if !args.force {
+        unserved::refuse_reserved(&image.path)?;
+    }
+    let proceed = || work::unless_stopped(stop, &path).and_then(|()| unserved::replace_content(&image.path));
+    current.reset(proceed, |_, _| Ok(())).map_err(|failed| failed.error)?;
     drop(opened);
     args.output.say(
         &json!({ "file": image.path, "parent": parent }),
@@ -144,6 +174,10 @@ pub(super) fn merge(args: &MergeArgs, stop: &AtomicBool) -> Result {
     }
     dependents::record_directory(&real_name(&parent), folder_of(&real_name(&path)))
         .map_err(|e| image.failed(e))?;
+    // With `--replace`, the merged file takes the child's name, under which the content stays the same.
+    if !args.replace {
+        unserved::replace_content(&parent)?;
+    }
     let merged = work::with_progress(info.virtual_size, stop, |progress| {
         merge::merge(
             opened.format,

@@ -12,11 +12,13 @@ use super::OutputArgs;
 use super::error::{Result, at, other};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
+use crate::cli::output;
 use crate::cli::tgt;
 use crate::gateway::offline::{self, Leftover};
 use crate::settings::ceph::pool_name;
 use crate::settings::config;
 use crate::settings::paths::is_remote;
+use crate::settings::paths::{absolute, folder_of, real_name};
 use crate::store::StateLocation;
 use crate::volume::change::state;
 
@@ -57,7 +59,7 @@ enum Command {
     },
     /// Make files or block devices new disks, with a new identity and no reservations. Their data stays
     Reset {
-        /// The images, or one configuration file (*.toml) for all of its images. Their state is kept as old-*
+        /// The images, or one configuration file (*.toml) for the images in its directory. Their state is kept as old-*
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<PathBuf>,
         /// The server's state directory, if it has one
@@ -146,8 +148,27 @@ fn disks_of(images: &[PathBuf], state: Option<&Path>) -> Result<(Vec<PathBuf>, S
     match images {
         [file] if file.extension().is_some_and(|it| it == "toml") => {
             let spec = config::load(file, true).map_err(other)?;
-            let images = spec.images().map(|lun| lun.path.clone()).filter(|path| !is_remote(path));
-            Ok((images.collect(), given.unwrap_or(spec.state.clone())))
+            // A copy of the file names the original's disks wherever it has a path that leaves its directory.
+            let lab = real_name(folder_of(&absolute(file)));
+            let mut inside = Vec::new();
+            let mut outside = Vec::new();
+            for path in spec.images().map(|lun| lun.path.clone()).filter(|path| !is_remote(path)) {
+                if real_name(&path).starts_with(&lab) { inside.push(path) } else { outside.push(path) }
+            }
+            for path in &outside {
+                output::note(format_args!(
+                    "{} is outside {}, so another lab may use it, and it was not reset; to reset it, name it",
+                    path.display(),
+                    lab.display()
+                ));
+            }
+            if inside.is_empty() && !outside.is_empty() {
+                return Err(other(format!(
+                    "no disk of {} is in its directory; name the disks to reset",
+                    file.display()
+                )));
+            }
+            Ok((inside, given.unwrap_or(spec.state.clone())))
         }
         _ => Ok((images.into(), given.unwrap_or(StateLocation::BesideImage))),
     }

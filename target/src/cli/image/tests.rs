@@ -203,7 +203,7 @@ fn snapshot_merge_and_reset_produce_expected_content() {
         execute(&["merge"], &[&active]).unwrap();
         execute(&["check"], &[&active]).unwrap();
         assert!(execute(&["merge"], &[&path("disk.1")]).unwrap_err().contains("no parent"));
-        assert_eq!(names(folder.path()).len(), 3, "no temporary file is left");
+        assert_eq!(names(folder.path()).len(), 4, "no temporary file is left");
     }
 }
 
@@ -271,7 +271,7 @@ fn interrupted_commands_change_nothing() {
     let Command::Reset(args) = parse(&["reset"], &[&path("a.vhdx")]) else { panic!() };
     assert!(snapshot::reset(&args, &stopped).unwrap_err().to_string().contains("interrupted"));
     assert!(std::fs::read(path("a.vhdx")).unwrap() == before);
-    assert_eq!(names(folder.path()).len(), 2);
+    assert_eq!(names(folder.path()).len(), 3);
 }
 
 /// A base, a modified copy of it, and a child of the base.

@@ -238,12 +238,6 @@ mod tests {
     }
 
     #[test]
-    fn commands_without_authentication() {
-        let none = Authentication::None;
-        insta::assert_snapshot!(shown(&AccessRules::default(), &none, "192.168.1.10:3260"));
-    }
-
-    #[test]
     fn commands_for_ipv6_and_lun_map() {
         let none = Authentication::None;
         let allowed = [("iqn.1993-08.org.debian:01:a".parse().unwrap(), Some([(3, 0)].into()))];

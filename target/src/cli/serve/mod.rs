@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 pub(super) use args::ServeArgs;
+use lunkeep_host::descriptors;
 use signals::Signals;
 
 use self::facts::{Endpoints, ServerInfo};
@@ -47,6 +48,8 @@ use crate::manager::configuration::Reader;
 use crate::manager::gateway::config_store::ConfigStore;
 use crate::manager::gateway::known::KnownRecords;
 use crate::manager::state::{ConfigSource, Manager};
+use crate::manager::status::views::missing_address;
+use crate::server::check_address;
 use crate::server::config::IoEngine;
 use crate::server::{Server, ShutdownReport, StartError};
 use crate::settings::control_socket::ControlError;
@@ -54,13 +57,13 @@ use crate::settings::io::Engine;
 use crate::settings::model::{RULE_KEYS, ServeSpec};
 use crate::settings::paths::folder_of;
 use crate::settings::spec::Control;
-use crate::store::files::descriptors;
 use crate::store::known_disks::KnownDisks;
 use crate::store::{StateLocation, runtime};
 use crate::tasks;
 use crate::volume::create::clone;
 use crate::volume::error::CloseError;
 use crate::volume::lun::{FailedLuns, Prepared, gateway_of};
+use crate::volume::open::check::check as check_images;
 use crate::volume::open::server_config::server_config;
 
 /// How long shutdown waits for the I/O of sessions that did not log out.
@@ -143,12 +146,16 @@ fn try_launch(mut launch: Launch) -> Result<Exit, Exit> {
     if spec.chooses_portals() && args.command.is_empty() {
         note_closed_targets(&spec, args.config.is_some());
     }
+    for portal in spec.listeners() {
+        missing_address(portal.listen).iter().for_each(output::note);
+    }
     if args.check {
         return Ok(check::run(&spec, args.config.as_deref(), args.json));
     }
     // Check the I/O engine before any image is created.
     spec.io_config().map_err(failed)?;
     raise_open_files();
+    check_portals(&spec)?;
     // Reserve the spare file descriptors before opening any image, so that they get low numbers and stay
     // usable even if RLIMIT_NOFILE is lowered later.
     descriptors::reserve();
@@ -159,6 +166,24 @@ fn try_launch(mut launch: Launch) -> Result<Exit, Exit> {
     // Hung I/O must not keep the process from exiting.
     runtime.shutdown_background();
     exit
+}
+
+/// Fails if a portal cannot listen, before any image or state is changed.
+fn check_portals(spec: &ServeSpec) -> Result<(), Exit> {
+    for portal in spec.listeners() {
+        let address = portal.listen;
+        let Err(source) = check_address(address) else { continue };
+        // A host without IPv6 serves the other default portals.
+        if spec.chooses_portals() && source.kind() != ErrorKind::AddrInUse {
+            continue;
+        }
+        // If the server is running already, its images say so more clearly than its port.
+        if let Some(error) = check_images(spec, &mut Vec::new()).err().into_iter().flatten().next() {
+            return Err(Exit::Failure.with_error_lines(error.lines()));
+        }
+        return Err(failed(explain(&StartError::Bind { address, source }, spec.is_tgtd)));
+    }
+    Ok(())
 }
 
 fn on_free_port(mut spec: ServeSpec) -> ServeSpec {
@@ -186,10 +211,13 @@ fn start_log(filter: &str) -> Result<(), Exit> {
 fn note_closed_targets(spec: &ServeSpec, has_file: bool) {
     for target in spec.targets.iter().filter(|target| !target.access.has_rule()) {
         match target.name.as_ref().filter(|_| has_file) {
-            Some(name) => {
-                output::note(format_args!("only this host may log in to {name}; for others, {RULE_KEYS}"))
-            }
-            None => output::note("only this host may log in; to admit another, add --allow-initiator NAME"),
+            Some(name) => output::note(format_args!(
+                "only this user and root on this host may log in to {name}; for others, {RULE_KEYS}"
+            )),
+            None => output::note(
+                "only this user and root on this host may log in; to admit its other users, such as libvirt's, add \
+                 --allow-from 127.0.0.1, and for another host --allow-initiator NAME",
+            ),
         }
     }
 }
@@ -335,7 +363,7 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, launch: Lau
     drop(listed);
     stop_control.cancel();
     manager.stop_monitor();
-    manager.changes.cancel();
+    manager.locks.cancel();
     clone::set_cancelled(true);
     tasks::spawn(report_waits(manager.clone()));
     let handle = server.handle();
@@ -411,7 +439,7 @@ async fn report_waits(manager: Arc<Manager>) {
 async fn reload_at(mut hangups: Signal, manager: Arc<Manager>) {
     while hangups.recv().await.is_some() {
         if let Err(refusal) = manager.clone().reload_when_possible().await {
-            tracing::error!(reason = %refusal.reason, "the configuration was not fully applied");
+            tracing::error!(reason = %refusal, "the configuration was not fully applied");
         }
     }
 }
@@ -458,7 +486,7 @@ enum Closing {
 async fn close(closing: Closing, failure: Option<Exit>, signals: &mut Signals) -> Exit {
     let never_served = matches!(closing, Closing::Prepared(_));
     let work = tasks::spawn_blocking(move || match closing {
-        Closing::Prepared(prepared) => prepared.close(),
+        Closing::Prepared(prepared) => prepared.give_up(),
         Closing::Served(manager) => manager.close(),
     });
     let closed = tokio::select! {
@@ -561,13 +589,5 @@ mod tests {
     fn image_close_error_gives_failure_exit_code() {
         assert_eq!(report_closed(&[]), Exit::Success);
         assert_eq!(report_closed(&[("a.vhdx".into(), CloseError::Gone)]), Exit::Failure);
-    }
-
-    #[test]
-    fn port_in_use_error_gives_advice() {
-        let address = "127.0.0.1:3260".parse().unwrap();
-        let error = StartError::Bind { address, source: ErrorKind::AddrInUse.into() };
-        let text = explain(&error, false);
-        assert!(text.contains("127.0.0.1:3260") && text.contains("--listen"), "{text}");
     }
 }

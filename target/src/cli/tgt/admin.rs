@@ -12,6 +12,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::json;
 
 use lunkeep_common::text::shell;
+use lunkeep_host::descriptors;
 
 use super::access::{Account, Rules};
 use super::api::Api;
@@ -27,7 +28,7 @@ use super::store::Store;
 use super::wire::Reply;
 use crate::import::tgt::parameters::pairs;
 use crate::import::tgt::table::{self, Kind};
-use crate::store::files::descriptors;
+use crate::refusal::Code;
 use crate::store::lun_folder::is_same;
 
 /// The only allowed source address of an offline target. It blocks all logins, because no TCP connection can
@@ -35,9 +36,6 @@ use crate::store::lun_folder::is_same;
 const NO_ADDRESS: &str = "255.255.255.255";
 
 const READ_ONLY: &str = "readonly=1";
-
-/// Part of the server's error for two LUNs with one identifier. The error starts with the other LUN.
-const SAME_IDENTIFIER: &str = " have the same ";
 
 /// File descriptors reserved for logins and `tgtadm`, which needs several per call. New LUNs may not use
 /// them.
@@ -144,6 +142,8 @@ struct Shared {
     /// The LUN with which it is one disk, as the control API names it.
     same_as: Option<String>,
     note: Option<String>,
+    /// Whether that disk has a backing store, which is ejected.
+    is_ejected: bool,
 }
 
 pub(super) struct Admin {
@@ -219,7 +219,7 @@ impl Admin {
                 | TargetOp::Delete { .. }
                 | TargetOp::NewLun(..)
                 | TargetOp::UpdateLun(..)
-                | TargetOp::DeleteLun(_),
+                | TargetOp::DeleteLun { .. },
             ) => Some(self.turn(Queue::Storage(tid))),
             Request::Target(tid, _) | Request::BindAccount { tid: Some(tid), .. } => {
                 Some(self.turn(Queue::Access(tid)))
@@ -284,7 +284,7 @@ impl Admin {
                     rules.bind_account(&account?, outgoing, bind)?;
                     clash.map_or(Ok(()), Err)
                 });
-                if bind && !outgoing && matches!(bound, Err(Error::Invalid(_))) {
+                if bind && !outgoing && matches!(bound, Err(Error::Invalid(_) | Error::Refused(_))) {
                     rules.change(&self.api, name, |rules| {
                         rules.lacks_account = true;
                         Ok(())
@@ -369,7 +369,7 @@ impl Admin {
                     return Err(Error::TargetActive);
                 }
                 let units = self.records.lock().target(tid)?.units.clone();
-                api.post("/v1/targets/remove", &json!({ "name": name, "within": 0 }))?;
+                api.post("/v1/targets/remove", &json!({ "name": name, "within": 0, "force": force }))?;
                 let records = self.current(Some(tid))?;
                 units.values().for_each(|unit| records.forget(unit));
             }
@@ -394,15 +394,15 @@ impl Admin {
             TargetOp::UpdateLun(0, update) if lun(0).is_none() => {
                 reply.note(Some(luns::update_controller(&update.params)?));
             }
-            TargetOp::DeleteLun(0) if lun(0).is_none() => {
+            TargetOp::DeleteLun { number: 0, .. } if lun(0).is_none() => {
                 return Err(Error::invalid("LUN 0 is reserved for the controller"));
             }
             TargetOp::UpdateLun(number, update) => {
                 reply.note(self.update_lun(tid, (name, &existing(number)?), &update, directory)?)
             }
-            TargetOp::DeleteLun(number) => {
+            TargetOp::DeleteLun { number, force } => {
                 let number = existing(number)?.number;
-                luns::remove(api, name, number)?;
+                luns::remove(api, name, number, force)?;
                 self.forget_lun(tid, number)?;
             }
             TargetOp::ShowConnections => reply.stdout = show::connections(name, &api.connections()?),
@@ -460,7 +460,15 @@ impl Admin {
         };
         let mut unit = Unit::new(tid, number, backing, path, &self.state)?;
         let shared = match self.share(&mut unit)? {
-            Some(Shared { same_as: Some(same_as), note }) => {
+            Some(Shared { same_as: Some(same_as), note, is_ejected }) => {
+                // The only LUN of a disk goes offline by ejecting it. From now on, that must not affect the disk.
+                if is_ejected {
+                    self.local.set_online(&same_as, false)?;
+                    self.api.post(
+                        "/v1/luns/insert",
+                        &json!({ "lun": same_as, "force": unit.store.is_device() }),
+                    )?;
+                }
                 unit.add_as(&self.api, name, same_as)?;
                 self.records.lock().target(tid)?.units.insert(unit.number, unit);
                 return Ok(note);
@@ -485,20 +493,16 @@ impl Admin {
     /// read-only LUN it is read-only at once, since scripts set `readonly` only after `--op new`.
     fn share(&self, unit: &mut Unit) -> Result<Option<Shared>> {
         let (records, file) = (self.records.lock(), unit.file);
-        let Some((tid, name, other, _)) = records.served(&self.local, |it| it.file == file).next() else {
+        let Some((tid, name, other, served)) = records.served(&self.local, |it| it.file == file).next()
+        else {
             return Ok(None);
         };
         let shared = format!("{} is also LUN {} of target {tid}", unit.path().display(), other.number);
         let (own, others) = (&mut unit.parameters.settings, &other.parameters.settings);
-        if others.read_only {
+        if served.is_read_only {
             let was_read_only = std::mem::replace(&mut own.read_only, true);
             let note = (!was_read_only).then(|| format!("{shared}, so it is read-only"));
-            return Ok(Some(Shared { same_as: None, note }));
-        }
-        if own.read_only {
-            return Err(Error::invalid(format_args!(
-                "{shared}, which is writable; set readonly=1 there first"
-            )));
+            return Ok(Some(Shared { same_as: None, note, is_ejected: false }));
         }
         if own.block_size != others.block_size || own.write_through && !others.write_through {
             return Err(Error::invalid(format_args!(
@@ -506,8 +510,14 @@ impl Admin {
             )));
         }
         unit.follow(other);
-        let note = Some(format!("{shared}, so both are one disk, with the same identifiers and parameters"));
-        Ok(Some(Shared { same_as: Some(format!("{name}/{}", other.number)), note }))
+        let note = Some(format!(
+            "{shared}, so both are one disk, with the same identifiers and parameters, apart from readonly and online"
+        ));
+        Ok(Some(Shared {
+            same_as: Some(format!("{name}/{}", other.number)),
+            note,
+            is_ejected: !served.has_medium && other.backing.path.is_some(),
+        }))
     }
 
     /// A disk keeps the identifiers of its first LUN after that is deleted. A new LUN in that place then takes the unused
@@ -552,8 +562,10 @@ impl Admin {
         drop(self.current(None)?);
         let _turn = find().map(|(tid, ..)| self.turn(Queue::Storage(tid)));
         let mut paths = find().map(|(_, name, unit)| self.paths_of(&name, &unit)).unwrap_or_default();
+        // The first LUN opens the disk for all of them.
+        paths.sort_by_key(|(_, _, unit)| unit.parameters.settings.read_only);
         for (_, name, unit) in &mut paths {
-            luns::remove(&self.api, name, unit.number)?;
+            luns::remove(&self.api, name, unit.number, false)?;
             unit.backing.force = true;
         }
         let reset = store.reset().map_err(failed);
@@ -569,7 +581,7 @@ impl Admin {
     fn update_lun(
         &self,
         tid: u32,
-        lun @ (name, served): (&str, &Served),
+        (name, served): (&str, &Served),
         update @ Update { params, .. }: &Update,
         directory: Option<&Path>,
     ) -> Result<Vec<String>> {
@@ -577,31 +589,35 @@ impl Admin {
         let unit = unit.filter(|unit| unit.is(served.number, &served.path));
         let mut unit = unit.ok_or(Error::Missing("logical unit"))?;
         let is_new = !unit.is_updated;
-        let (paths, before) = (self.paths_of(name, &unit), unit.parameters.clone());
-        let updated = unit.update(&self.api, lun, update, directory);
+        let paths = self.paths_of(name, &unit);
+        let lun = (name, served, paths.len() > 1);
+        let mut before = unit.parameters.clone();
+        let updated = unit.update((&self.api, &self.local), lun, update, directory);
         // If the update failed, still apply its read-only parameter, so that a script that ignores errors is
         // not left with a writable LUN.
         if updated.is_err() && params != READ_ONLY && pairs(params).any(|pair| pair == ("readonly", "1")) {
             let read_only = Update { params: READ_ONLY.into(), force: false };
-            drop(unit.update(&self.api, lun, &read_only, directory));
+            drop(unit.update((&self.api, &self.local), lun, &read_only, directory));
         }
         let mut records = self.records.lock();
         for (tid, _, path) in &paths {
             let recorded = records.targets.get_mut(tid).and_then(|it| it.units.get_mut(&path.number));
             recorded.filter(|it| it.file == path.file).into_iter().for_each(|it| it.follow(&unit));
         }
+        before.settings.read_only = unit.parameters.settings.read_only;
+        before.online = unit.parameters.online;
         let changes_others = paths.len() > 1 && unit.parameters != before;
         records.target(tid)?.units.insert(unit.number, unit);
         drop(records);
         let given =
             |wanted| pairs(params).filter(move |(key, _)| *key == wanted).last().map(|(_, value)| value);
         let mut notes = match (updated, given("scsi_id")) {
-            (Err(Error::Invalid(reason)), Some(id)) if reason.contains(SAME_IDENTIFIER) => {
-                let other = reason.split(' ').next().unwrap_or_default();
+            (Err(Error::Refused(refusal)), Some(id)) if refusal.code == Code::SameIdentity => {
                 let is_removed = is_new && self.remove_unused(tid, name, served.number)?;
                 return Err(Error::invalid(format_args!(
-                    "scsi_id={id} gives the same WWID as LUN {other}, since only its hexadecimal digits count. {}Set a \
+                    "scsi_id={id} gives the WWID of another LUN, since only its hexadecimal digits count: {}. {}Set a \
                      scsi_id with other digits",
+                    refusal.cause,
                     if is_removed { "The new LUN was deleted. " } else { "" }
                 )));
             }
@@ -625,7 +641,7 @@ impl Admin {
         let lun = targets.flat_map(|target| target.luns).find(|it| it.lun.number == number);
         let is_unused = lun.is_some_and(|it| it.lun.counted.reads == 0 && it.lun.counted.writes == 0);
         if is_unused {
-            luns::remove(&self.api, name, number)?;
+            luns::remove(&self.api, name, number, false)?;
             self.forget_lun(tid, number)?;
         }
         Ok(is_unused)

@@ -1,28 +1,36 @@
-//! Rewrites the advice in the server's errors, which is meant for `serve` and `ctl`, for `tgtadm`.
+//! Words the server's refusals for `tgtadm`, which has other options than `serve` and `ctl`.
 
-/// Phrases in the server's errors, and their replacements.
-const ADVICE: [(&str, &str); 6] = [
-    (
-        "change the format from raw to",
-        "tgtd serves only raw files, so serve it with `lunkeep-target serve` as",
-    ),
-    (
-        "The option ro serves it read-only; break_children overrides this, and makes its children unusable",
-        "The option --params readonly=1 serves it read-only",
-    ),
-    (
-        ". To export it through several targets, give it once and write `same_as = \"TARGET/NUMBER\"` in the other \
-         targets",
-        "",
-    ),
-    (
-        "give the option allow_in_use",
-        "write `allow-in-use yes` in targets.conf, or give --bsopts allow-in-use",
-    ),
-    ("Mount that, put it back, or give its new location with --state", "Mount that, or put it back"),
-    ("give its path to insert the current file", "delete the LUN and add it again to serve the current file"),
-];
+use crate::refusal::{CTL, Code, Refusal, Remedy};
 
-pub(super) fn for_tgtadm(error: String) -> String {
-    ADVICE.iter().fold(error, |error, (native, own)| error.replace(native, own))
+pub(super) fn for_tgtadm(refusal: &Refusal) -> String {
+    let mut refusal = refusal.clone();
+    match refusal.code {
+        Code::InvalidImage if !refusal.remedies.is_empty() => {
+            refusal = refusal.and("tgtd serves only raw files");
+            refusal.remedies.insert(0, Remedy::advice("serve it with `lunkeep-target serve`"));
+        }
+        Code::ImageReplaced => {
+            refusal = refusal.advise("delete the LUN and add it again to serve the current file")
+        }
+        Code::OnlyCopy => {
+            refusal.remedies.insert(0, Remedy::advice("copy its data through an initiator first"))
+        }
+        _ => {}
+    }
+    refusal.worded(word)
+}
+
+/// `None` for a remedy that a user of `tgtd` does not have.
+fn word(remedy: &Remedy) -> Option<String> {
+    let text = &remedy.text;
+    match remedy.option.as_deref().or(remedy.field.as_deref()) {
+        Some("force") => Some(format!("{text} with --force")),
+        Some("read_only") => Some(format!("{text} with --params readonly=1")),
+        Some("allow_in_use") => {
+            Some(format!("{text} with `allow-in-use yes` in targets.conf, or --bsopts allow-in-use"))
+        }
+        Some(_) => None,
+        None if remedy.control.is_some() => None,
+        None => Some(remedy.for_terminal(&CTL)),
+    }
 }

@@ -17,7 +17,7 @@ const OPTIONS: &[(char, &str, Option<&str>, &str)] = &[
     ('o', "op", Some("OP"), "new, delete, bind, unbind, show or update"),
     ('t', "tid", Some("N"), "Target id"),
     ('T', "targetname", Some("NAME"), "Target name"),
-    ('F', "force", None, "Delete a target that has sessions; reuse a known LUN number; eject a locked medium"),
+    ('F', "force", None, "Delete a target that has sessions; reuse a known LUN number; eject a locked medium; drop the data of a deleted file"),
     ('I', "initiator-address", Some("ADDR"), "Address or network that may log in, or ALL"),
     ('Q', "initiator-name", Some("NAME"), "Initiator that may log in from any address"),
     ('n', "name", Some("KEY"), "Parameter of a target or the system"),
@@ -110,7 +110,7 @@ pub(super) enum TargetOp {
     Bind { address: Option<String>, name: Option<String>, bind: bool },
     NewLun(u64, Backing),
     UpdateLun(u64, Update),
-    DeleteLun(u64),
+    DeleteLun { number: u64, force: bool },
     ShowConnections,
     CloseConnection { session: u64, connection: u64 },
 }
@@ -331,7 +331,7 @@ impl Options {
                 let update = Update { params: self.text('P').unwrap_or_default(), force: self.has('F') };
                 (TargetOp::UpdateLun(self.lun()?, update), "tlPF")
             }
-            ("logicalunit", _) => (TargetOp::DeleteLun(self.lun()?), "tl"),
+            ("logicalunit", _) => (TargetOp::DeleteLun { number: self.lun()?, force: self.has('F') }, "tlF"),
             (_, "show") => (TargetOp::ShowConnections, ANY),
             _ => {
                 let (session, connection) = (self.number('s')?.unwrap_or(0), self.number('c')?.unwrap_or(0));

@@ -3,8 +3,11 @@
 
 use std::fmt::Display;
 
+use super::advice::for_tgtadm;
 use crate::cli::ctl::client::Failure;
 use crate::import::tgt::table::Refusal;
+use crate::manager::refusal::ApiError;
+use crate::refusal::{self, Code};
 
 /// EINVAL: tgt's exit code for a refused request.
 pub(super) const REFUSED: u8 = 22;
@@ -23,6 +26,9 @@ pub(super) enum Error {
     Unknown(&'static str, String),
     #[error("invalid request: {0}")]
     Invalid(String),
+    /// The server has refused.
+    #[error("invalid request: {}", for_tgtadm(.0))]
+    Refused(refusal::Refusal),
     #[error("this operation isn't supported: {0}")]
     Unsupported(String),
     #[error("can't find the {0}")]
@@ -64,6 +70,15 @@ impl From<Refusal> for Error {
 
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
-        Self::Invalid(super::advice::for_tgtadm(failure.to_string()))
+        match failure {
+            Failure::Server { error, .. } => (*error).into(),
+            other => Self::invalid(other),
+        }
+    }
+}
+
+impl From<ApiError> for Error {
+    fn from(error: ApiError) -> Self {
+        if error.refusal.code == Code::MediumLocked { Self::Locked } else { Self::Refused(error.refusal) }
     }
 }

@@ -25,6 +25,10 @@ pub(super) struct Served {
     /// The path of its current image.
     pub(super) path: PathBuf,
     pub(super) has_medium: bool,
+    /// Whether this LUN is offline although its disk may have a medium.
+    pub(super) is_offline: bool,
+    /// Whether its disk is read-only, for all of its LUNs.
+    pub(super) is_read_only: bool,
     pub(super) is_thin: bool,
     /// The LUNs of one disk have the same.
     pub(super) disk: Naa,
@@ -44,13 +48,22 @@ impl Local {
         let named = self.manager.inventory.named(&format!("{target}/{number}")).ok()?;
         let path = named.lun.image().spec.path.clone();
         let has_medium = self.manager.server.has_medium(&named.target, named.number);
+        let running = self.manager.configuration.running();
+        let is_offline = running.target(&named.target)?.access.offline_luns.contains(&named.number);
         Some(Served {
+            is_offline,
+            is_read_only: named.lun.disk.geometry().read_only,
             number: named.number,
             path,
             has_medium,
             is_thin: named.lun.disk.geometry().thin,
             disk: named.lun.naa,
         })
+    }
+
+    /// Takes one of several LUNs of a disk offline, or brings it online.
+    pub(super) fn set_online(&self, lun: &str, is_online: bool) -> Result<()> {
+        Ok(self.runtime.block_on(self.manager.set_online(lun, is_online))?)
     }
 
     pub(super) fn add_portal(&self, listen: SocketAddr) -> Result<()> {

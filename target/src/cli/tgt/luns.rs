@@ -12,10 +12,10 @@ use serde_json::json;
 use super::api::Api;
 use super::args::{Backing, Update};
 use super::error::{Error, Result};
+use super::local::Local;
 use super::local::Served;
 use super::paths::StateDirectory;
 use super::store::Store;
-use crate::device::ChangeRefusal;
 use crate::import::tgt::parameters::{Parameters, ignored_words, pairs};
 use crate::import::tgt::table::{self, Kind};
 use crate::manager::model::{AddLun, NewLun, Options, UpdateLun};
@@ -78,13 +78,17 @@ impl Unit {
         Ok(Self { number, backing, parameters, real_path, store, file, is_updated: false })
     }
 
-    /// Makes this LUN another path to the disk of `other`, with its parameters and medium.
+    /// Makes this LUN another path to the disk of `other`, with its parameters and medium. It stays as
+    /// writable as it is.
     pub(super) fn follow(&mut self, other: &Self) {
         let mut backing = self.backing.clone();
         if self.file != other.file {
             backing.path.clone_from(&other.backing.path);
         }
-        *self = Self { number: self.number, backing, is_updated: self.is_updated, ..other.clone() };
+        let mut parameters = other.parameters.clone();
+        parameters.settings.read_only = self.parameters.settings.read_only;
+        *self =
+            Self { number: self.number, backing, parameters, is_updated: self.is_updated, ..other.clone() };
     }
 
     /// Takes the default identifiers of the LUN `origin` instead of its own.
@@ -95,7 +99,9 @@ impl Unit {
 
     /// Adds the LUN to `target` as another path to the LUN `same_as`.
     pub(super) fn add_as(&self, api: &Api, target: &str, same_as: String) -> Result<()> {
-        let lun = NewLun { number: Some(self.number), same_as: Some(same_as), ..NewLun::default() };
+        let options =
+            (&LunSettings { read_only: self.parameters.settings.read_only, ..LunSettings::default() }).into();
+        let lun = NewLun { number: Some(self.number), path: None, same_as: Some(same_as), options };
         api.post("/v1/luns", &AddLun { target: Some(target.into()), force: self.backing.force, lun })
     }
 
@@ -117,12 +123,16 @@ impl Unit {
         Error::invalid(format_args!("{}: {error}", self.path().display()))
     }
 
-    /// The server's errors start with the link through which it opens a device.
-    fn with_given_path(&self, error: Error) -> Error {
-        let Error::Invalid(text) = &error else { return error };
-        let link = self.store.opened_as.display().to_string();
-        let rest = text.strip_prefix(&link).filter(|rest| rest.starts_with([':', ' ']));
-        rest.map(|rest| Error::invalid(format_args!("{}{rest}", self.path().display()))).unwrap_or(error)
+    /// Shows the path that the user gave in place of the link through which the server opens a device.
+    fn with_given_path(&self, mut error: Error) -> Error {
+        if let Error::Refused(refusal) = &mut error
+            && self.store.is_device()
+        {
+            refusal.cause = refusal
+                .cause
+                .replace(&*self.store.opened_as.to_string_lossy(), &self.path().to_string_lossy());
+        }
+        error
     }
 
     /// Adds the LUN to `target`. Returns whether the disk keeps earlier persistent reservations.
@@ -143,13 +153,13 @@ impl Unit {
     /// notes on hints. A relative `path` is resolved against `directory`.
     pub(super) fn update(
         &mut self,
-        api: &Api,
-        (target, served): (&str, &Served),
+        (api, local): (&Api, &Local),
+        (target, served, is_shared): (&str, &Served, bool),
         Update { params, force }: &Update,
         directory: Option<&Path>,
     ) -> Result<Vec<String>> {
         let mut new = self.parameters.clone();
-        new.online = served.has_medium;
+        new.online = served.has_medium && !served.is_offline;
         let (mut notes, mut medium) = (Vec::from_iter(ignored_words(params)), None);
         for (key, value) in pairs(params) {
             notes.extend(new.set(key, value)?);
@@ -159,6 +169,11 @@ impl Unit {
                 ));
             }
             medium = medium.or((key == "path").then_some(value));
+        }
+        if medium.is_some() && is_shared {
+            return Err(Error::invalid(
+                "another LUN has the same disk, and would get the new backing store too; delete this LUN and add it again",
+            ));
         }
         if new.online && medium.is_none() && self.backing.path.is_none() {
             new.online = false;
@@ -174,17 +189,20 @@ impl Unit {
         if before != after {
             api.post(
                 "/v1/luns/update",
-                &UpdateLun { lun: lun.clone(), options: Options::between(&before, &after) },
+                &UpdateLun { lun: lun.clone(), force: *force, options: Options::between(&before, &after) },
             )?;
         }
         self.parameters = new;
-        if (!self.parameters.online || medium.is_some()) && served.has_medium {
-            let is_locked = |error: &Error| error.to_string().contains(&ChangeRefusal::Prevented.to_string());
-            api.post("/v1/luns/eject", &json!({ "lun": lun, "force": force }))
-                .map_err(|error| if is_locked(&error) { Error::Locked } else { error })?;
+        // The other LUNs of a shared disk keep its medium.
+        let is_alone = !is_shared && !served.is_offline;
+        if served.has_medium && (medium.is_some() || is_alone && !self.parameters.online) {
+            api.post("/v1/luns/eject", &json!({ "lun": lun, "force": force }))?;
         }
         if let Some(given) = medium {
             self.load(api, &lun, given, directory, *force)?;
+        }
+        if !is_alone && self.parameters.online == served.is_offline {
+            local.set_online(&lun, self.parameters.online)?;
         }
         self.is_updated = true;
         Ok(notes)
@@ -229,6 +247,6 @@ pub(super) fn update_controller(params: &str) -> Result<String> {
     Ok(table::ignored("--params", "LUN 0 is tgt's controller, which is not served"))
 }
 
-pub(super) fn remove(api: &Api, target: &str, number: u16) -> Result<()> {
-    api.post("/v1/luns/remove", &json!({ "lun": format!("{target}/{number}") }))
+pub(super) fn remove(api: &Api, target: &str, number: u16, force: bool) -> Result<()> {
+    api.post("/v1/luns/remove", &json!({ "lun": format!("{target}/{number}"), "force": force }))
 }

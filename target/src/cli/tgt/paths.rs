@@ -5,11 +5,12 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 
+use lunkeep_host::access::can_make_files_in;
 use rustix::process::geteuid;
 
-use crate::manager::additions::EMPTY_DRIVES;
+use crate::manager::inventory::EMPTY_DRIVES;
 use crate::settings::control_socket;
-use crate::store::files::{HostFiles, can_make_files_in};
+use crate::store::files::HostFiles;
 use crate::store::lun_folder::make_folder;
 use crate::store::runtime;
 use crate::volume::rules::index;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use super::access::{Account, Rules};
 use super::admin::{Nop, Target};
 use super::api::Connection;
-use crate::manager::{health, model};
+use crate::manager::health;
+use crate::manager::model;
 use crate::settings::identity::TgtIdentity;
 
 #[derive(Default)]

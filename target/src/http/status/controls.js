@@ -130,6 +130,7 @@ const CONTROLS = {
     effect: `Hosts will lose access to this LUN. ${path} is kept, and can be added again.`,
     warning: withoutFile("the LUN returns at the next start if the command line names it."),
     affectsHosts: true,
+    overrides: { force: "Remove it anyway" },
     confirm: "Remove LUN",
     isDestructive: true,
     request: () => ["/v1/luns/remove", { lun }],
@@ -267,8 +268,9 @@ async function confirmDialog() {
     await submit(own, path, request);
     if (own === chosen) at("dialog").close();
   } catch (error) {
-    const cause = own.refusals?.[error.overriddenBy] ?? error.message;
-    const text = sentence(cause) + (error instanceof Silent ? " Look at the events before you try again." : "");
+    const advice = error.advice ? ` ${sentence(error.advice)}` : "";
+    const reason = own.refusals?.[error.overriddenBy];
+    const text = (reason ? sentence(reason) : sentence(error.message) + advice) + (error instanceof Silent ? " Look at the events before you try again." : "");
     if (own !== chosen) return void failures.set("change", `${own.title}: ${text}`);
     at("problem").textContent = text;
     if (error.overriddenBy) own.refusal = error.message;

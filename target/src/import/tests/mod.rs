@@ -15,7 +15,8 @@ const SAVECONFIG: &str = include_str!("../../../testdata/import/saveconfig.json"
 /// A proptest configuration with a fixed seed: `LUNKEEP_SEED`, or 1 by default.
 fn seeded(cases: u32) -> ProptestConfig {
     let seed = std::env::var("LUNKEEP_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
-    let cases = if std::env::var_os("LUNKEEP_FULL").is_some() { cases * 20 } else { cases };
+    let cases =
+        if std::env::var_os("LUNKEEP_TIER").is_some_and(|tier| tier == "long") { cases * 20 } else { cases };
     ProptestConfig {
         cases,
         rng_seed: RngSeed::Fixed(seed),

@@ -19,7 +19,7 @@ pub(crate) struct AccessQuery {
 }
 
 /// A CHAP account. A request has one of `secret` and `secret_file`, and a response has neither.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Account {
@@ -34,7 +34,7 @@ pub(crate) struct Account {
 }
 
 /// A LUN as an initiator sees it.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct MappedLun {
@@ -56,7 +56,7 @@ pub(crate) struct InitiatorSelector {
 }
 
 /// An access list entry. Set `name`, `from` or both. If both are set, a login must match both.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Initiator {
@@ -126,8 +126,8 @@ pub(crate) struct ChangeAccess {
     pub(crate) remove_mutual_chap: bool,
     /// The target's own credential, for mutual CHAP.
     pub(crate) mutual_chap: Option<Account>,
-    /// Allow the change even if it removes the last CHAP user, drops an entry or its restrictions, or
-    /// shows a logged-in initiator a different disk under a LUN number that it has seen.
+    /// Allow the change even if it removes the last CHAP user, drops an entry or its restrictions, cuts off
+    /// an initiator that it does not name, or shows a logged-in initiator a different disk under a LUN number that it has seen.
     pub(crate) force: bool,
     /// Also end the sessions that logged in with a replaced secret, and those whose LUNs or write protection
     /// change.

@@ -11,9 +11,10 @@ use crate::backend::file::{HostFile, ParentFolders, bounded};
 use crate::device::AccessState;
 use crate::image::{BlockFile as _, Disk as _, DiskFormat};
 use crate::lun::health::State;
-use crate::manager::changes::Scope;
 use crate::manager::inventory::{Inventory, Named};
+use crate::manager::locks::Scope;
 use crate::manager::refusal::ApiError;
+use crate::refusal::Code;
 use crate::server::ServerHandle;
 use crate::server::config::PortalConfig;
 use crate::settings::lun::LunSettings;
@@ -69,7 +70,10 @@ pub(super) fn check(
 ) -> Result<(), ApiError> {
     let health = inventory.health_of(named)?.report();
     if health.state >= State::Stalled {
-        return Err(ApiError::conflict(format!("it is {}: {}", health.state.label(), health.reason)));
+        return Err(ApiError::conflict(
+            Code::Unhealthy,
+            format!("it is {}: {}", health.state.label(), health.reason),
+        ));
     }
     let Some(file) = named.lun.image().file.clone() else { return Ok(()) };
     let (lun, parents) = (named.lun.clone(), parents.clone());
@@ -77,7 +81,7 @@ pub(super) fn check(
         bounded::ping(path);
         check_unmodified(&lun, &parents)
     });
-    checked.flatten().map_err(ApiError::conflict)
+    checked.flatten().map_err(ApiError::storage)
 }
 
 /// Whether the LUN's writes are its only changes. Other clients may write to an NBD export or an RBD image, and a
@@ -152,7 +156,9 @@ pub(super) fn restorable(
     candidates: &[Candidate],
     selection: &Selection,
 ) -> Result<ServeSpec, ApiError> {
-    inventory.copy_settings(&mut spec);
+    for target in &mut spec.targets {
+        target.luns.clear();
+    }
     if spec.is_tgtd {
         // `tgtadm` changes the portals without the configuration.
         let portal = |listen| PortalConfig { listen, announce: None, group: PortalGroupTag(1) };
@@ -185,7 +191,8 @@ pub(super) fn restorable(
         for export in exports.iter().filter(|named| named.lun.naa == lun.naa) {
             spec.put_lun(&export.address(), Some(LunSource::SameAs(origin.address())));
         }
-        let image = inventory.with_limits(&origin.address(), image)?;
+        let served = inventory.settings_of(origin)?;
+        let image = LunSettings { iops: served.iops, bandwidth: served.bandwidth, ..image };
         spec.put_lun(&origin.address(), Some(LunSource::Image(image)));
     }
     Ok(spec)

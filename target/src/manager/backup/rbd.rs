@@ -10,6 +10,7 @@ use crate::gateway::{GatewayError, GatewayLun};
 use crate::image::Disk;
 use crate::manager::gateway::rbd::maintain;
 use crate::manager::refusal::ApiError;
+use crate::refusal::Code;
 use crate::tasks;
 use crate::volume::lun::{PreparedLun, Storage};
 
@@ -37,7 +38,10 @@ impl Snapshot {
             return Some(Ok(snapshot));
         }
         if let Some(name) = gateway.reverting() {
-            return Some(Err(ApiError::conflict(format!("its revert to snapshot {name} is unfinished"))));
+            return Some(Err(ApiError::conflict(
+                Code::Busy,
+                format!("its revert to snapshot {name} is unfinished"),
+            )));
         }
         let name = prefix(&checkpoint.series) + &checkpoint.token;
         // The thread owns the guard, so a snapshot that comes too late is removed too.
@@ -52,7 +56,8 @@ impl Snapshot {
 
     pub(super) async fn open(taken: Result<Self, ApiError>) -> Result<(Arc<dyn Disk>, Self), ApiError> {
         let mut snapshot = taken?;
-        let gateway = snapshot.gateway.upgrade().ok_or_else(|| ApiError::conflict("it was removed"))?;
+        let gateway =
+            snapshot.gateway.upgrade().ok_or_else(|| ApiError::conflict(Code::Changed, "it was removed"))?;
         let open = move |lun: &GatewayLun| {
             let image = Arc::new(lun.open_snapshot(snapshot.name.as_deref())?);
             snapshot.image = Some(image.clone());

@@ -14,7 +14,7 @@ use super::{Running, RunningLun};
 use crate::backend::Buffer;
 use crate::backend::block_set::BlockSet;
 use crate::lun::capture::{FrozenDisk, Piece};
-use crate::manager::changes;
+use crate::manager::locks;
 use crate::manager::refusal::ApiError;
 use crate::manager::state::Manager;
 use crate::tasks;
@@ -43,7 +43,8 @@ pub(crate) async fn serve(
 ) {
     let (frames, queue) = mpsc::channel(QUEUE_LEN);
     let answer = async move {
-        if let Err(ApiError { reason, .. }) = answer(&manager, request, input, &frames).await {
+        if let Err(error) = answer(&manager, request, input, &frames).await {
+            let reason = error.to_string();
             tracing::warn!(%reason, "a backup has failed");
             drop(frames.send(frame(Kind::Failed, reason.into())).await);
         }
@@ -98,7 +99,7 @@ async fn answer(
     frames: &mpsc::Sender<Frame>,
 ) -> Result<(), ApiError> {
     let Some(Command::Begin) = receive(input).await? else { return Err(unexpected()) };
-    let (captured, mut running) = changes::make(Box::pin(manager.capture(request))).await?;
+    let (captured, mut running) = locks::make(Box::pin(manager.capture(request))).await?;
     let failed = running.capture.failed();
     let commands = async {
         send(frames, frame(Kind::Done, serde_json::to_vec(&captured).map_err(ApiError::failed)?)).await?;
@@ -114,7 +115,7 @@ async fn answer(
     };
     tokio::select! {
         biased;
-        error = failed => Err(ApiError::conflict(error)),
+        error = failed => Err(ApiError::storage(error)),
         result = commands => result,
     }
 }
@@ -144,8 +145,7 @@ impl Running {
         size: u64,
     ) -> Option<BlockSet> {
         let (golden, lun) = (self.goldens.of(index)?, own.lun.upgrade()?);
-        let _under_way =
-            manager.changes.begin(vec![changes::Scope::Unit(lun.naa, own.address.clone())]).ok()?;
+        let _under_way = manager.locks.begin(vec![locks::Scope::Unit(lun.naa, own.address.clone())]).ok()?;
         let (goldens, parents) = (self.goldens.clone(), manager.parents.clone());
         let find = move || {
             let mut blocks = BlockSet::new(size);
@@ -176,14 +176,14 @@ impl Running {
                 tasks::spawn_blocking(move || goldens.check(index))
             }
         };
-        checked.await?.map_err(ApiError::conflict)
+        checked.await?.map_err(ApiError::storage)
     }
 }
 
 async fn stream(disk: FrozenDisk, frames: &mpsc::Sender<Frame>) -> Result<(), ApiError> {
     let mut reader = disk.into_reader();
     while let Some(Piece { range: Range { start, end }, data }) =
-        reader.next().await.map_err(ApiError::conflict)?
+        reader.next().await.map_err(ApiError::storage)?
     {
         let kind = if data.is_some() { Kind::Data } else { Kind::Zeros };
         let header = Header { kind, offset: start, len: end - start };

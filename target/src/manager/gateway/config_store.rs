@@ -55,7 +55,7 @@ pub(crate) enum GroupError {
     )]
     Edited,
     #[error("cannot read the configuration of group {0}: {1}")]
-    Join(ImageName, ApiError),
+    Join(ImageName, Box<ApiError>),
     #[error("cannot {0}: {1}")]
     Call(&'static str, ApiError),
     #[error(transparent)]
@@ -68,26 +68,26 @@ pub(crate) async fn call_ceph<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, GatewayError> + Send + 'static,
 ) -> Result<T, ApiError> {
     match timeout(CEPH_TIMEOUT, tasks::spawn_blocking(work)).await {
-        Ok(done) => done?.map_err(ApiError::conflict),
+        Ok(done) => done?.map_err(ApiError::storage),
         Err(_) => Err(ApiError::failed(GatewayError::Timeout)),
     }
 }
 
 /// Fails if the group has no stored configuration (version 0). For callers that expect an existing group.
 pub(crate) fn require_configured(revision: Revision) -> Result<Revision, ApiError> {
-    if revision.version > 0 { Ok(revision) } else { Err(ApiError::conflict(lost().to_string())) }
+    if revision.version > 0 { Ok(revision) } else { Err(ApiError::storage(lost().to_string())) }
 }
 
 pub(crate) fn stored_of(revision: &Revision) -> Result<Stored, ApiError> {
     let secrets = revision.secrets.as_deref().map(String::as_str);
-    Stored::decode(&revision.text, secrets).map_err(ApiError::conflict)
+    Stored::decode(&revision.text, secrets).map_err(ApiError::invalid)
 }
 
 /// Combines this server's local settings from `own` with the gateway group's shared settings from `stored`.
 pub(crate) fn settings_of(stored: &Stored, version: u64, own: ServeSpec) -> Result<ServeSpec, ApiError> {
-    let mut spec = own.with_shared(&stored.parse().map_err(ApiError::conflict)?);
+    let mut spec = own.with_shared(&stored.parse().map_err(ApiError::invalid)?);
     spec.ceph.has_changed = version > 1;
-    spec.check_rbd().map_err(ApiError::conflict)?;
+    spec.check_rbd().map_err(ApiError::invalid)?;
     Ok(spec)
 }
 
@@ -147,13 +147,13 @@ impl ConfigStore {
         let (Some(name), Some(gateway)) = (spec.ceph.group.clone(), spec.ceph.gateway.clone()) else {
             return Ok(None);
         };
-        let failed = |error| GroupError::Join(name.clone(), error);
+        let failed = |error| GroupError::Join(name.clone(), Box::new(error));
         let (client, place) = (spec.ceph.client.clone(), name.clone());
         let own = Stored::of(spec)?;
 
         let read = move || GroupStore::connect(&client, &place).and_then(|store| Ok((store.read()?, store)));
         let (revision, store) =
-            bounded(CEPH_TIMEOUT, read).map_err(|error| failed(ApiError::conflict(error)))?;
+            bounded(CEPH_TIMEOUT, read).map_err(|error| failed(ApiError::storage(error)))?;
         let group =
             Self { store, gateway, own: Mutex::new([own.clone(), own.clone()]), report: Mutex::default() };
         if revision.version > 0 {
@@ -271,7 +271,7 @@ impl ConfigStore {
     ) -> Result<Option<Head>, ApiError> {
         let current = if self.report.lock().applied > 0 { require_configured(current)? } else { current };
         let (text, secrets) = (new.text.clone(), new.encoded_secrets());
-        let luns = luns_of(&new.parse().map_err(ApiError::conflict)?);
+        let luns = luns_of(&new.parse().map_err(ApiError::invalid)?);
         self.call(move |store| store.publish(&current, text, secrets, luns, force)).await
     }
 

@@ -21,8 +21,7 @@ use crate::volume::open::numbers::{self, Recording, View};
 type Served = BTreeMap<u16, Arc<PreparedLun>>;
 
 fn unavailable(target: &IscsiName, refusal: ApiError) -> ApiError {
-    let reason = format!("cannot use the history of the LUN numbers of {target}: {}", refusal.reason);
-    ApiError { reason, ..refusal }
+    refusal.about(format_args!("cannot use the history of the LUN numbers of {target}"))
 }
 
 /// The history of this gateway's LUN numbers. It is read from Ceph for each change.
@@ -45,7 +44,7 @@ impl History {
         let served = self.inventory.luns_of(target);
         let new = luns.values().map(|lun| &*lun.path).chain(unnumbered);
         let paths = new.chain(served.values().map(|lun| lun.path.as_path()));
-        let config = self.configuration.active();
+        let config = self.configuration.running();
         let Some(history) = numbers::history(&config.ceph, target, paths) else { return Ok(BTreeMap::new()) };
         let recorded = luns.iter().filter(|(_, lun)| is_rbd(&lun.path)).map(|(number, _)| *number);
         let view = View::new(access, recorded);
@@ -67,7 +66,7 @@ impl History {
     /// Updates the history of LUN numbers in Ceph before `luns` are removed, and recreates the history if it
     /// was deleted. Errors are only logged, so that the removal continues.
     pub(crate) async fn record_removal(&self, target: &IscsiName, luns: Vec<u16>) {
-        let config = self.configuration.active();
+        let config = self.configuration.running();
         let served = self.inventory.luns_of(target);
         let mut removed = luns.iter().filter_map(|lun| served.get(lun)?.gateway());
         let is_seen = removed.any(|lun| numbers::may_redirect(&config) || lun.has_initiators());
@@ -75,16 +74,19 @@ impl History {
         if let Err(refusal) =
             record(&config, target, &access, served, Recording::Refresh { removed: luns }).await
         {
-            tracing::warn!("{}", refusal.reason);
+            tracing::warn!("{refusal}");
         }
     }
 
     /// Records the LUN numbers of every served target.
     pub(crate) async fn record_all(&self, config: &ServeSpec) -> Result<(), ApiError> {
+        if config.ceph.gateway.is_none() {
+            return Ok(());
+        }
         let targets = self.inventory.targets().clone();
-        for (name, target) in targets {
-            record(config, &name, &target.access, target.luns, Recording::Refresh { removed: Vec::new() })
-                .await?;
+        for (name, luns) in targets {
+            let Ok(access) = self.inventory.access(Some(&name)) else { continue };
+            record(config, &name, &access, luns, Recording::Refresh { removed: Vec::new() }).await?;
         }
         Ok(())
     }
@@ -96,7 +98,7 @@ impl History {
         access: &AccessRules,
         luns: Served,
     ) -> Result<(), ApiError> {
-        record(&self.configuration.active(), target, access, luns, Recording::Export).await
+        record(&self.configuration.running(), target, access, luns, Recording::Export).await
     }
 }
 

@@ -38,7 +38,7 @@ fn places<'a>(luns: impl IntoIterator<Item = &'a Arc<PreparedLun>>) -> Option<Pl
 async fn read(spec: &ServeSpec, target: &IscsiName, places: Option<Places>) -> Option<KnownRecord> {
     let (gateway, places, name) = (spec.ceph.gateway.clone()?, places?, target.clone());
     let record = call_ceph(move || KnownRecord::read(&name, gateway, &places)).await;
-    record.inspect_err(|refusal| warn(target, &refusal.reason)).ok()
+    record.inspect_err(|refusal| warn(target, &refusal.to_string())).ok()
 }
 
 /// The disk that `initiator` last used under `number`, according to this server's `local` record.

@@ -11,7 +11,6 @@ use crate::ceph::Image;
 use crate::device::MediumChange;
 use crate::gateway::{GatewayError, GatewayLun, MaintenanceError};
 use crate::image::Disk as _;
-use crate::manager::configuration::Configuration;
 use crate::manager::inventory::{Inventory, Named};
 use crate::manager::maintenance::Maintenance;
 use crate::manager::model;
@@ -22,6 +21,9 @@ use crate::tasks;
 
 use crate::volume::lun::{PreparedLun, Storage};
 
+use crate::manager::model::Mode;
+use crate::refusal::{Code, Remedy};
+use crate::settings::model::ServeSpec;
 use crate::volume::open::rbd::Logins;
 
 /// Timeout for a maintenance operation on an RBD image, since OSD requests have no timeout of their own.
@@ -34,7 +36,9 @@ impl Named {
     pub(crate) fn refuse_rbd(&self, advice: &str) -> Result<(), ApiError> {
         match self.lun.storage {
             Storage::Local => Ok(()),
-            Storage::Rbd(_) => Err(ApiError::conflict(format!("{} is an RBD LUN: {advice}", self.name()))),
+            Storage::Rbd(_) => {
+                Err(ApiError::conflict(Code::Unsupported, format!("{} is an RBD LUN: {advice}", self.name())))
+            }
         }
     }
 }
@@ -54,6 +58,7 @@ pub(crate) async fn revert(
     name: &str,
     partial: bool,
     force: bool,
+    mode: Mode,
 ) -> Result<Vec<u16>, ApiError> {
     let luns = Vec::from_iter(rbd_luns(luns).map(|(named, gateway)| (named, gateway.instance(), gateway)));
     let mut having = Vec::new();
@@ -65,9 +70,7 @@ pub(crate) async fn revert(
         }
     }
     if having.len() > 1 && !partial {
-        return Err(ApiError::conflict(format!(
-            "snapshot {name} is partial: its LUNs got it at different times. Choose one with --lun, or revert all with --partial"
-        )));
+        return Err(partial_snapshot(name));
     }
     if let Some((first, ..)) = having.first() {
         // Refuse while any LUN of the target is not open, since that LUN may have the snapshot too.
@@ -78,16 +81,28 @@ pub(crate) async fn revert(
     let done = having.iter().position(|(.., gateway)| gateway.reverting().as_deref() == Some(name));
     let mut numbers = Vec::new();
     for (named, instance, gateway) in having.into_iter().skip(done.unwrap_or(0)) {
-        if let Err(mut refusal) = roll_back_here(maintenance, (&named, &gateway), instance, name, force).await
+        if !mode.dry_run
+            && let Err(error) = roll_back_here(maintenance, (&named, &gateway), instance, name, force).await
         {
-            if !numbers.is_empty() {
-                refusal.reason = format!("{}; LUNs {numbers:?} were reverted", refusal.reason);
-            }
-            return Err(refusal);
+            return Err(if numbers.is_empty() {
+                error
+            } else {
+                error.and(format_args!("LUNs {numbers:?} were reverted"))
+            });
         }
         numbers.push(named.number);
     }
     Ok(numbers)
+}
+
+/// The refusal to revert to a snapshot that stands for no single instant.
+pub(crate) fn partial_snapshot(name: &str) -> ApiError {
+    ApiError::conflict(
+        Code::PartialSnapshot,
+        format!("snapshot {name} is partial: its LUNs got it at different times"),
+    )
+    .or(Remedy::field("choose one", "lun"))
+    .or(Remedy::field("revert all", "partial"))
 }
 
 /// Reverts a LUN on this gateway. If another one owns it, moves it here for that time.
@@ -103,7 +118,7 @@ async fn roll_back_here(
         if placement.is_some() {
             let lun = gateway.clone();
             tasks::spawn_blocking(move || lun.take_over()).await?.map_err(|reason| {
-                ApiError::conflict(format!(
+                ApiError::storage(format!(
                     "{} must move to this gateway for a revert: {reason}",
                     named.name()
                 ))
@@ -118,8 +133,8 @@ async fn roll_back_here(
         lun.wait_for_size(size);
         restored
     };
-    if let Err(ApiError { reason, .. }) = maintain(gateway, restore).await {
-        tracing::warn!(lun = named.name(), reason, "the LUN has not returned to its gateway");
+    if let Err(error) = maintain(gateway, restore).await {
+        tracing::warn!(lun = named.name(), %error, "the LUN has not returned to its gateway");
     }
     reverted
 }
@@ -138,8 +153,8 @@ async fn roll_back(
     let reverted = maintenance.change(named, MediumChange::Replaced { force }, &event, work).await;
     // Unprotect the RBD snapshots only after I/O has resumed, since unprotecting may wait for unrelated
     // pools.
-    if let Err(ApiError { reason, .. }) = maintain(gateway, |lun| Ok(lun.release_snapshots()?)).await {
-        tracing::warn!(lun = named.name(), reason, "snapshot {name} is still protected");
+    if let Err(error) = maintain(gateway, |lun| Ok(lun.release_snapshots()?)).await {
+        tracing::warn!(lun = named.name(), %error, "snapshot {name} is still protected");
     }
     reverted
 }
@@ -149,26 +164,28 @@ async fn roll_back(
 /// prevent this gateway from restarting.
 pub(crate) fn check_group_logins(
     inventory: &Inventory,
-    configuration: &Configuration,
+    running: &ServeSpec,
     plan: &Plan,
     name: &IscsiName,
     access: &AccessRules,
 ) -> Result<(), ApiError> {
-    let mut shared = inventory.luns();
-    shared.retain(|(at, lun)| at.target == *name && lun.is_rbd());
-
-    let ceph = &configuration.active().ceph;
-    if shared.is_empty() || ceph.gateway.is_none() || ceph.group.is_some() {
+    if running.ceph.gateway.is_none() || running.ceph.group.is_some() {
         return Ok(());
     }
-    let (old, new) = (inventory.logins(name)?, Logins::new(access));
+    let mut shared = inventory.luns();
+    shared.retain(|(at, lun)| at.target == *name && lun.is_rbd());
+    if shared.is_empty() {
+        return Ok(());
+    }
+    let old = Logins::new(&running.access(Some(name)).unwrap_or_default());
+    let new = Logins::new(access);
     if !old.admits_the_same(&new) {
-        return Err(ApiError::conflict(format!(
+        return Err(ApiError::invalid(format!(
             "the CHAP users and allowed initiators of {name} must be equal on all gateways; to change them, set `group` on all gateways, or stop them"
         )));
     }
     match shared.iter().find(|(at, _)| plan.keeps(at) && old.masks(at.number) != new.masks(at.number)) {
-        Some((at, _)) => Err(ApiError::conflict(format!(
+        Some((at, _)) => Err(ApiError::invalid(format!(
             "the initiators that see LUN {at} must be equal on all gateways; to change them, set `group` on all gateways, or remove the LUN from them"
         ))),
         None => Ok(()),
@@ -184,7 +201,7 @@ pub(crate) async fn maintain<T: Send + 'static>(
     let Ok(done) = tokio::time::timeout(MAINTENANCE_TIMEOUT, working).await else {
         return Err(ApiError::failed(format!("{}. The change may still be made", GatewayError::Timeout)));
     };
-    done?.map_err(ApiError::conflict)
+    done?.map_err(ApiError::storage)
 }
 
 /// Fails unless this gateway's copy of a LUN's reservations is up to date, and all gateways enforce the
@@ -204,10 +221,10 @@ pub(crate) async fn confirm_reservations(named: Named) -> Result<(), ApiError> {
 fn refuse_reverting(named: &Named, snapshot: Option<&str>) -> Result<(), ApiError> {
     let unfinished = named.lun.gateway().and_then(GatewayLun::reverting);
     match unfinished.filter(|name| snapshot.is_none_or(|snapshot| snapshot == name)) {
-        Some(name) => Err(ApiError::conflict(format!(
-            "the revert of {} to snapshot {name} has not ended",
-            named.name()
-        ))),
+        Some(name) => Err(ApiError::conflict(
+            Code::Busy,
+            format!("the revert of {} to snapshot {name} has not ended", named.name()),
+        )),
         None => Ok(()),
     }
 }
@@ -221,7 +238,7 @@ pub(crate) async fn grow_elsewhere(
     refuse_reverting(named, None)?;
     let resize = move |image: &Image| Ok(Backend::resize(image, size).wait());
     let resized = maintain(gateway, move |lun| lun.modify(resize)).await?;
-    resized.map_err(|error| ApiError::conflict(format!("{}: {error}", named.name())))?;
+    resized.map_err(|error| ApiError::storage(format!("{}: {error}", named.name())))?;
     grown(named, size).await
 }
 
@@ -233,27 +250,34 @@ pub(crate) async fn grown(named: &Named, size: u64) -> Result<model::LunChanged,
 }
 
 /// Removes the snapshot `name` from those of `luns` that are RBD images and have it. Returns their numbers.
-pub(crate) async fn delete_snapshot(luns: Vec<Named>, name: &str) -> Result<Vec<u16>, ApiError> {
+pub(crate) async fn delete_snapshot(luns: Vec<Named>, name: &str, mode: Mode) -> Result<Vec<u16>, ApiError> {
     let mut numbers = Vec::new();
     for (named, gateway) in rbd_luns(luns) {
         refuse_reverting(&named, Some(name))?;
         let name = name.to_owned();
-        match maintain(&gateway, move |lun| lun.remove_snapshot(&name)).await {
+        let remove = move |lun: &GatewayLun| {
+            if mode.dry_run {
+                return Ok(lun.maintain(Image::snapshots)?.iter().any(|snapshot| snapshot.name == name));
+            }
+            lun.remove_snapshot(&name)
+        };
+        match maintain(&gateway, remove).await {
             Ok(removed) => numbers.extend(removed.then_some(named.number)),
             Err(refusal) if numbers.is_empty() => return Err(refusal),
-            Err(ApiError { reason, .. }) => {
-                return Err(ApiError::failed(format!("{reason}; it was deleted from LUNs {numbers:?}")));
+            Err(error) => {
+                return Err(error.and(format_args!("it was deleted from LUNs {numbers:?}")).after_start());
             }
         }
     }
     Ok(numbers)
 }
 
-/// Creates an RBD snapshot. The default name is the lowest unused number.
+/// Creates an RBD snapshot, or only names it in a dry run. The default name is the lowest unused number.
 pub(crate) async fn snapshot(
     named: &Named,
     gateway: &Arc<GatewayLun>,
     name: Option<String>,
+    mode: Mode,
 ) -> Result<model::Snapshot, ApiError> {
     let path = named.lun.image().spec.path.clone();
     let is_invalid =
@@ -262,17 +286,21 @@ pub(crate) async fn snapshot(
         return Err(ApiError::malformed(format!("{name:?} cannot be the name of an RBD snapshot")));
     }
     if named.lun.disk.geometry().read_only {
-        return Err(ApiError::conflict(format!("{} is served read-only", path.display())));
+        return Err(ApiError::conflict(Code::ReadOnly, format!("{} is served read-only", path.display())));
     }
     refuse_reverting(named, None)?;
-    let create = move |image: &Image| {
-        let taken = image.snapshots()?;
-        let is_free = |name: &String| taken.iter().all(|snapshot| snapshot.name != *name);
-        let first_free = || (1..=taken.len() + 1).map(|number| number.to_string()).find(is_free);
-        let name = name.or_else(first_free).unwrap_or_default();
-        image.create_snapshot(&name).map(|()| name)
-    };
-    let name = maintain(gateway, move |lun| lun.modify(create)).await?;
+    let taken = maintain(gateway, |lun| lun.maintain(Image::snapshots)).await?;
+    let is_free = |name: &String| taken.iter().all(|snapshot| snapshot.name != *name);
+    let name = name
+        .or_else(|| (1..=taken.len() + 1).map(|number| number.to_string()).find(is_free))
+        .unwrap_or_default();
+    if !is_free(&name) {
+        return Err(ApiError::conflict(Code::Exists, format!("{}@{name} exists already", path.display())));
+    }
+    if !mode.dry_run {
+        let name = name.clone();
+        maintain(gateway, move |lun| lun.modify(move |image: &Image| image.create_snapshot(&name))).await?;
+    }
     let parent = format!("{}@{name}", path.display()).into();
     Ok(model::Snapshot { lun: named.name(), path, parent, children: Vec::new() })
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::manager::inventory::Inventory;
 use crate::manager::refusal::ApiError;
+use crate::refusal::Code;
 use crate::settings::ceph::snapshot_of;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec};
@@ -17,7 +18,7 @@ use crate::volume::lun::PreparedLun;
 async fn is_named(lun: Arc<PreparedLun>, path: &Path) -> Result<bool, ApiError> {
     let Some(name) = path.to_str().and_then(|path| path.parse().ok()) else { return Ok(false) };
     let asking = tasks::spawn_blocking(move || lun.gateway().map_or(Ok(false), |lun| lun.is_named(name)));
-    asking.await?.map_err(ApiError::conflict)
+    asking.await?.map_err(ApiError::storage)
 }
 
 /// Updates the paths of renamed RBD images in `old` to match `new`, so that a reload does not replace
@@ -31,12 +32,23 @@ pub(crate) async fn follow(
     for (address, lun) in inventory.luns() {
         let (Some(before), Some(after)) = (old.image(&address), new.image(&address)) else { continue };
         if before.path != after.path && is_rbd(&after.path) && is_named(lun, &after.path).await? {
-            let image = LunSettings { path: after.path.clone(), ..before.clone() };
-            old.put_lun(&address, Some(LunSource::Image(image)));
             renamed.push((address, after.path.clone()));
         }
     }
+    restate(old, &renamed);
     Ok(renamed)
+}
+
+/// Gives the `renamed` images of `spec` their new names.
+pub(crate) fn restate(spec: &mut ServeSpec, renamed: &[(LunAddress, PathBuf)]) {
+    for (address, path) in renamed {
+        if let Some(image) = spec.image(address) {
+            spec.put_lun(
+                address,
+                Some(LunSource::Image(LunSettings { path: path.clone(), ..image.clone() })),
+            );
+        }
+    }
 }
 
 pub(crate) async fn show(inventory: &Inventory, renamed: Vec<(LunAddress, PathBuf)>) {
@@ -60,10 +72,12 @@ pub(crate) async fn refuse_old_name(inventory: &Inventory, golden: &Path) -> Res
     for (address, lun) in inventory.luns() {
         let has_name = lun.image().spec.path == path;
         if has_name && !is_named(lun, &path).await? {
-            return Err(ApiError::conflict(format!(
-                "the image of LUN {address} is no longer named {image}; put its new name into the configuration, or \
-                 clone rbd:POOL/NEW-NAME@SNAPSHOT"
-            )));
+            return Err(ApiError::conflict(
+                Code::ImageReplaced,
+                format!("the image of LUN {address} is no longer named {image}"),
+            )
+            .advise("put its new name into the configuration")
+            .advise("clone rbd:POOL/NEW-NAME@SNAPSHOT"));
         }
     }
     Ok(())

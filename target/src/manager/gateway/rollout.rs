@@ -15,8 +15,10 @@ use crate::gateway::{GatewayError, offline};
 use crate::manager::configuration::Configuration;
 use crate::manager::inventory::Inventory;
 use crate::manager::refusal::ApiError;
+use crate::refusal::{Code, Remedy};
 use crate::settings::access::AccessRules;
 use crate::settings::group::Stored;
+use crate::settings::model::ServeSpec;
 use crate::settings::spec::LunAddress;
 use crate::volume::lun::PreparedLun;
 use crate::volume::parallel::parallel_map;
@@ -58,8 +60,10 @@ impl Rollout {
             return Ok(());
         }
         Err(ApiError::conflict(
-            "this gateway has not applied the group's latest version; see `ctl group show`",
-        ))
+            Code::GroupOutdated,
+            "this gateway has not applied the group's latest version",
+        )
+        .or(Remedy::control("see why", &["group", "show"])))
     }
 
     /// The gateways that are currently a member of at least one LUN's gateway group.
@@ -101,11 +105,12 @@ impl Rollout {
         force: bool,
     ) -> Result<u64, ApiError> {
         // Parse the new configuration first, since every gateway must be able to start with it.
-        new.parse().map_err(ApiError::conflict)?;
+        new.parse().map_err(ApiError::invalid)?;
         self.restrict_luns().await?;
         let version = self.store.publish(current, new, force).await?.map(|head| head.version);
-        version
-            .ok_or_else(|| ApiError::conflict("another change to the group came first; nothing was changed"))
+        version.ok_or_else(|| {
+            ApiError::conflict(Code::Changed, "another change to the group came first; nothing was changed")
+        })
     }
 
     /// Blocklists every gateway that could still write under a configuration older than `version`. For a LUN
@@ -124,7 +129,7 @@ impl Rollout {
         let mut lists = self.store.call(GroupStore::lun_lists).await?;
         lists.retain(|(own, _), _| *own <= version);
         let listed: BTreeSet<_> = lists.values().flat_map(|list| &list.luns).cloned().collect();
-        let current = luns_of(&self.configuration.current());
+        let current = luns_of(&self.configuration.saved());
         // Check every LUN even if all gateways have reported the new version. A server outside the group
         // could also be serving a LUN, and would not appear in `reports`.
         let mut luns = &listed | &current;
@@ -142,7 +147,7 @@ impl Rollout {
                 Err(_) => {}
             }
         }
-        let ceph = self.configuration.active().ceph.clone();
+        let ceph = self.configuration.running().ceph.clone();
         let name = ceph.group.as_ref().filter(|_| version > 1).map(ToString::to_string);
         let shut_out = move |lun: LunPlace| {
             let (Ok(target), Ok(place)) = (IscsiName::foreign(&lun.0), lun.2.parse()) else {
@@ -186,8 +191,9 @@ impl Rollout {
                 "version {version} is stored, and the gateways keep trying to apply it: {causes}"
             ))
         };
-        let poll =
-            async || self.store.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.reason));
+        let poll = async || {
+            self.store.call(GroupStore::poll).await.map_err(|refusal| incomplete(refusal.to_string()))
+        };
         let ((_, mut last), since) = (poll().await?, Instant::now());
         let (mut failures_before, mut reported_at) = (BTreeMap::new(), BTreeMap::new());
         loop {
@@ -215,8 +221,7 @@ impl Rollout {
                     Ok(Fencing::Impossible(cause)) => return Err(incomplete(cause)),
                     _ if since.elapsed() <= APPLY_TIMEOUT => continue,
                     result => {
-                        let cause =
-                            result.err().map(|error| format!(": {}", error.reason)).unwrap_or_default();
+                        let cause = result.err().map(|error| format!(": {error}")).unwrap_or_default();
                         return Err(incomplete(format!(
                             "a gateway that does not respond, or lacks `group`, is not blocklisted{cause}"
                         )));
@@ -260,21 +265,24 @@ impl Rollout {
         locks: impl Sized,
     ) -> Result<Vec<String>, ApiError> {
         let mut current = self.store.call(GroupStore::read).await?;
-        let (own, mut version) = (self.configuration.current(), current.version);
+        let own = self.configuration.saved();
+        let mut version = current.version;
         // Start from the configuration stored in Ceph rather than the active one, so that revoking access
         // works even if this gateway could not apply the stored configuration, for example because a LUN
         // failed to open.
-        let mut new = settings_of(&stored_of(&current)?, version, own.clone())?;
+        let mut new = settings_of(&stored_of(&current)?, version, ServeSpec::clone(&own))?;
         let old = new.access(Some(name));
         if old != own.access(Some(name)) {
             self.refuse_outdated(&current)?;
         }
-        let old =
-            old.ok_or_else(|| ApiError::conflict(format!("the group has no target {name}; see `ctl save`")))?;
+        let old = old.ok_or_else(|| {
+            ApiError::conflict(Code::Temporary, format!("the group has no target {name}"))
+                .or(Remedy::control("save it", &["save"]))
+        })?;
         if old != access || ends_sessions {
             current.ends_sessions.extend(ends_sessions.then(|| (name.to_string(), version + 1)));
             new.set_access(Some(name), access);
-            version = self.publish(current, &Stored::of(&new).map_err(ApiError::conflict)?, false).await?;
+            version = self.publish(current, &Stored::of(&new).map_err(ApiError::invalid)?, false).await?;
         }
         drop(locks);
         self.await_gateways(version, false).await

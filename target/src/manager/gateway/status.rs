@@ -123,7 +123,7 @@ pub(crate) async fn change_all(
     let results = results.await?;
     match results.into_iter().flatten().collect::<Vec<_>>().as_slice() {
         [] => Ok(Gateways::of(inventory)),
-        [only] => Err(ApiError::conflict(only)),
-        [first, others @ ..] => Err(ApiError::conflict(format!("{first} (and {} more)", others.len()))),
+        [only] => Err(ApiError::storage(only)),
+        [first, others @ ..] => Err(ApiError::storage(format!("{first} (and {} more)", others.len()))),
     }
 }

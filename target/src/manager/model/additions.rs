@@ -40,14 +40,17 @@ pub(crate) struct AddLun {
     pub(crate) lun: NewLun,
 }
 
-/// New options for a LUN that was added through this API and is not saved in the configuration file. Only
-/// `read_only`, `removable`, `write_through` and the identifiers can change. An omitted option keeps its
-/// value, and null restores its default.
+/// New options for a LUN. Only `read_only`, `removable`, `write_through` and the identifiers can change. An omitted
+/// option keeps its value, and null restores its default. If other LUNs export the same disk, `read_only` changes
+/// only this one.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct UpdateLun {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub(crate) lun: String,
+    /// Make it read-only even if a logged-in initiator has written to it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) force: bool,
     #[serde(flatten)]
     pub(crate) options: Options,
 }
@@ -68,7 +71,8 @@ pub(crate) struct AddTarget {
     pub(crate) chap_user: Option<String>,
     /// Absolute path of the file containing the CHAP secret.
     pub(crate) chap_secret_file: Option<PathBuf>,
-    /// Initiators that may log in. Without these, CHAP, `allow_from` or `others`, only this host may.
+    /// Initiators that may log in. Without these, CHAP, `allow_from` or `others`, only the server's user and root on
+    /// this host may.
     #[serde(default)]
     pub(crate) initiators: Vec<String>,
     /// Addresses or networks (CIDR) from which initiators may log in; empty: any.
@@ -89,6 +93,9 @@ pub(crate) struct AddTarget {
     pub(crate) portal_groups: Vec<u16>,
     /// Redirect logins to this portal.
     pub(crate) redirect: Option<Redirect>,
+    /// Allow reusing a LUN number under which initiators of a gateway have seen a different disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) force: bool,
 }
 
 /// Reloads the configuration.
@@ -98,7 +105,8 @@ pub(crate) struct AddTarget {
 pub(crate) struct Reload {
     /// Show changes without applying them.
     pub(crate) check: bool,
-    /// Allow reusing a LUN number under which a logged-in initiator has seen a different disk.
+    /// Go on even if a LUN number is reused for a different disk, a writing initiator is cut off, or the only copy of
+    /// some data is dropped.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) force: bool,
 }
@@ -119,6 +127,10 @@ impl Options {
     pub(crate) fn with(mut self, changes: Self) -> Self {
         self.0.extend(changes.0);
         self
+    }
+
+    pub(crate) fn remove(&mut self, key: &str) {
+        self.0.remove(key);
     }
 
     pub(crate) fn contains(&self, key: &str) -> bool {
@@ -231,9 +243,9 @@ impl<'de> Deserialize<'de> for AddLun {
 
 impl<'de> Deserialize<'de> for UpdateLun {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        static NAMES: FieldNames = LazyLock::new(|| with_options(&["lun"]));
-        let LunFields { lun, new, .. } = LunFields::read(deserializer, &NAMES)?;
-        Ok(Self { lun: lun.ok_or_else(|| D::Error::missing_field("lun"))?, options: new.options })
+        static NAMES: FieldNames = LazyLock::new(|| with_options(&["lun", "force"]));
+        let LunFields { lun, force, new, .. } = LunFields::read(deserializer, &NAMES)?;
+        Ok(Self { lun: lun.ok_or_else(|| D::Error::missing_field("lun"))?, force, options: new.options })
     }
 }
 

@@ -50,16 +50,19 @@ pub(super) fn at_most<'de, const MAX: u64, D: Deserializer<'de>, T: Deserialize<
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Nothing {}
 
-/// Names a LUN.
+/// A LUN to remove.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct LunName {
+pub(crate) struct RemoveLun {
     /// `TARGET/NUMBER`, or `NUMBER` if only one target is served.
     pub lun: String,
     /// The `fingerprint` from `/v1/users`. The request is refused if that answer has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fingerprint: Option<String>,
+    /// Remove it even if a logged-in initiator has written to it, or if its deleted image has the only copy of its data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// Names a LUN.
@@ -154,6 +157,19 @@ pub(crate) struct RemoveTarget {
     /// Seconds to wait for initiators to log out; absent: 2.
     #[serde(default)]
     pub within: Option<u16>,
+    /// Remove it even if a logged-in initiator has written to it, or if a deleted image has the only copy of its data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
+}
+
+/// Stops the server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct StopServer {
+    /// Stop even if a deleted image has the only copy of its data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// Faults to remove.

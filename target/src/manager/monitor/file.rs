@@ -21,6 +21,7 @@ use crate::backend::file::host_file::is_silly_name;
 use crate::backend::file::stamps::hash_headers;
 use crate::image::FileKey;
 use crate::lun::health::{Block, Finding, Health, State};
+use crate::manager::file_system::FileSystem;
 use crate::store::files::followed::current_path;
 use crate::volume::lun::PreparedLun;
 
@@ -66,34 +67,6 @@ pub(super) enum Role {
         writer: Option<Writer>,
     },
     Parent,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum FileSystem {
-    Local,
-    Smb,
-    /// NFS, FUSE, and whatever is not known to be local.
-    Remote,
-}
-
-impl FileSystem {
-    fn of(file: &File) -> io::Result<Self> {
-        // The magic numbers are those of statfs(2), and ZFS's.
-        Ok(match i128::from(rustix::fs::fstatfs(file)?.f_type) & 0xffff_ffff {
-            // ext4, XFS, Btrfs, tmpfs, F2FS, overlayfs, ZFS.
-            0xef53 | 0x5846_5342 | 0x9123_683e | 0x0102_1994 | 0xf2f5_2010 | 0x794c_7630 | 0x2fc1_2fc1 => {
-                Self::Local
-            }
-            0xff53_4d42 | 0xfe53_4d42 => Self::Smb,
-            _ => Self::Remote,
-        })
-    }
-}
-
-/// Whether `file` is a regular file whose length and time are exact.
-pub(in crate::manager) fn is_local(file: &File) -> bool {
-    FileSystem::of(file).is_ok_and(|it| it == FileSystem::Local)
-        && file.metadata().is_ok_and(|it| it.is_file())
 }
 
 /// A watched file.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 
 use futures_util::future::join_all;
@@ -12,12 +13,14 @@ use crate::backend::file::bounded::{self, Call};
 use crate::backend::file::{HostEnvironment, ParentFolders, new_file};
 use crate::device::MediumChange;
 use crate::image::{BlockFile as _, Disk as _, DiskFormat, Environment as _, Format};
-use crate::manager::changes::{Change, Changes, Job};
 use crate::manager::inventory::{Inventory, Named};
+use crate::manager::locks::{Job, Lock, Locks};
 use crate::manager::maintenance::{Maintenance, Work};
+use crate::manager::model::{self, Mode, Preview};
 use crate::manager::refusal::ApiError;
+use crate::refusal::{Code, Refusal, Remedy};
 use crate::settings::spec::LunAddress;
-use crate::store::snapshots::{Action, Catalog, Entry, file_of};
+use crate::store::snapshots::{Action, Catalog, Entry, OFFLINE, file_of};
 use crate::telemetry::events::EventKind;
 use crate::volume::change::online;
 use crate::volume::change::snapshots::transaction::{Cause, Outcome, Participant, Transaction};
@@ -59,7 +62,10 @@ impl Member {
         named.refuse_rbd("snapshot it with `lun snapshot`")?;
         refuse_format(named)?;
         let Some(reason) = obstacle(named) else { return Ok(()) };
-        Err(ApiError::conflict(format!("LUN {} {reason}; nothing was changed", named.name())))
+        Err(ApiError::conflict(
+            Code::Unsupported,
+            format!("LUN {} {reason}; nothing was changed", named.name()),
+        ))
     }
 
     fn may_snapshot(&self, name: &str) -> Result<(), VolumeError> {
@@ -67,8 +73,8 @@ impl Member {
         child::snapshot_path(&self.image, Some(name)).map(drop)
     }
 
-    fn refused(&self, reason: impl std::fmt::Display) -> ApiError {
-        ApiError::conflict(format!("LUN {}: {reason}; nothing was changed", self.named.name()))
+    fn refused(&self, error: impl Into<ApiError>) -> ApiError {
+        self.named.refused(error).about(format_args!("LUN {}", self.named.name())).and("nothing was changed")
     }
 }
 
@@ -99,11 +105,8 @@ fn other_kind(named: &Named) -> Option<String> {
 /// Fails unless the LUN's format has snapshots.
 pub(in crate::manager) fn refuse_format(named: &Named) -> Result<(), ApiError> {
     let Some(kind) = other_kind(named) else { return Ok(()) };
-    Err(ApiError::conflict(format!(
-        "LUN {} is {kind}, so it has no snapshots; nothing was changed. {}",
-        named.name(),
-        named.convert_advice()
-    )))
+    let cause = format!("LUN {} is {kind}, so it has no snapshots; nothing was changed", named.name());
+    Err(ApiError::conflict(Code::Unsupported, cause).or(named.conversion()))
 }
 
 /// The LUNs of one target or of all targets, or a single LUN.
@@ -150,7 +153,7 @@ pub(super) fn hung(inventory: &Inventory, target: Option<&IscsiName>) -> Hung {
 }
 
 fn unread(named: &Named, reason: impl std::fmt::Display) -> ApiError {
-    ApiError::conflict(format!("LUN {}: cannot read its snapshots: {reason}", named.name()))
+    ApiError::storage(format!("LUN {}: cannot read its snapshots: {reason}", named.name()))
 }
 
 impl Group {
@@ -217,7 +220,8 @@ impl Group {
         if !named.lun.is_rbd() {
             let (image, _) = online::writable(&named.lun)?;
             // A transaction would leave a catalog next to a device node.
-            new_file::place_of(&image.spec.path).map_err(ApiError::conflict)?;
+            new_file::place_of(&image.spec.path)
+                .map_err(|error| ApiError::conflict(Code::Unsupported, error))?;
             settle(&image.spec.path)?;
             members.push(Member::load(named.clone(), parents)?);
         }
@@ -257,7 +261,7 @@ impl Group {
     /// Whether LUNs got the name `name` at different times, so that it stands for no single instant.
     pub(super) fn is_partial(&self, name: &str) -> bool {
         let mut sets = self.entries(name).map(|(_, entry)| entry.set);
-        sets.next().is_some_and(|first| sets.any(|set| set != first || set == 0))
+        sets.next().is_some_and(|first| sets.any(|set| set != first || set == 0 || set == OFFLINE))
     }
 
     /// The snapshot to revert to if the user does not name one.
@@ -267,9 +271,11 @@ impl Group {
         let mut names = Vec::from_iter(names);
         if names.len() > 1 {
             let (subject, names) = (&self.subject, names.join(", "));
-            return Err(ApiError::conflict(format!(
-                "{subject} has several current snapshots: {names}. Name one"
-            )));
+            return Err(ApiError::conflict(
+                Code::Ambiguous,
+                format!("{subject} has several current snapshots: {names}"),
+            )
+            .advise("name one"));
         }
         names.pop().ok_or_else(|| ApiError::absent(format!("{} has no current snapshot", self.subject)))
     }
@@ -285,14 +291,46 @@ impl Group {
             return Err(ApiError::absent(format!("{} has no snapshot {name}", self.subject)));
         }
         match self.members.iter().find(|member| Tree::of(member).is_foreign(name)) {
-            Some(member) => Err(member.refused(format_args!(
+            Some(member) => Err(member.refused(ApiError::conflict(Code::NotRecorded, format!(
                 "snapshot {name} was taken of another disk that had the name {}, or its parent has been changed. \
                  In the first case you can clone {}; otherwise remove that file",
                 member.image.display(),
-                file_of(&member.image, name).display()
-            ))),
+                file_of(&member.image, name).display())))),
             None => Ok(()),
         }
+    }
+
+    /// Fails if only the name of a file makes it the snapshot `name`.
+    pub(super) fn refuse_unrecorded(&self, name: &str) -> Result<(), ApiError> {
+        match self.entries(name).find(|(member, _)| !member.is_recorded(name)) {
+            Some((member, _)) => {
+                Err(member.refused(VolumeError::NotRecordedSnapshot(file_of(&member.image, name))))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// What a dry run says about a change that has `effect` on the `members`, and rewrites their images.
+    fn preview(&self, inventory: &Inventory, effect: &str) -> Preview {
+        let preview = Preview::of_disks(inventory, self.members.iter().map(|member| &member.named), effect);
+        Preview {
+            modified: self.members.iter().map(|member| member.image.to_path_buf()).collect(),
+            ..preview
+        }
+    }
+
+    fn files_of(&self, name: &str) -> Vec<PathBuf> {
+        self.members.iter().map(|member| file_of(&member.image, name)).collect()
+    }
+
+    fn refuse_too_many(&self) -> Result<(), ApiError> {
+        if self.members.len() > LUNS_MAX {
+            let cause = format!("a snapshot covers at most {LUNS_MAX} LUNs");
+            return Err(
+                ApiError::conflict(Code::LimitReached, cause).or(Remedy::field("choose some", "target"))
+            );
+        }
+        Ok(())
     }
 
     /// Flushes the LUNs before the transaction, so that no LUN has its I/O paused while another LUN writes
@@ -321,7 +359,7 @@ impl Group {
     }
 
     /// Lists the snapshots of a group that holds the LUNs of `target`.
-    pub(super) fn describe(&self, target: &IscsiName, changes: &Changes) -> Vec<TargetSnapshot> {
+    pub(super) fn describe(&self, target: &IscsiName, changes: &Locks) -> Vec<TargetSnapshot> {
         let mut snapshots: Vec<TargetSnapshot> = Vec::new();
         let trees: Vec<_> = self.members.iter().map(|member| Tree::of(member)).collect();
         for Entry { name, created, .. } in self.members.iter().flat_map(|member| &member.catalog.snapshots) {
@@ -364,15 +402,26 @@ impl Group {
         maintenance: &Maintenance,
         name: &str,
         luns: usize,
-    ) -> Result<(), ApiError> {
+        mode: Mode,
+    ) -> Result<model::Outcome<()>, ApiError> {
+        self.refuse_too_many()?;
         for member in &self.members {
             member.may_snapshot(name).map_err(|reason| member.refused(reason))?;
         }
+        let event = format!("snapshot {name} created");
+        if mode.dry_run {
+            return Ok(Preview {
+                created: self.files_of(name),
+                ..self.preview(&maintenance.inventory, &event)
+            }
+            .into());
+        }
         self.flush();
         let action = Action::Create { name: name.into(), luns, created: HostEnvironment.unix_time() };
-        let event = format!("snapshot {name} created");
         let work = std::iter::repeat(replace::create);
-        transact(maintenance, &self.members, action, MediumChange::Same, &event, work).await
+        transact(maintenance, &self.members, action, MediumChange::Same, &event, work)
+            .await
+            .map(model::Outcome::Done)
     }
 
     /// Reverts to the snapshot `name`, or to each image's parent if `name` is `None`.
@@ -381,12 +430,18 @@ impl Group {
         maintenance: &Maintenance,
         name: Option<&str>,
         force: bool,
-    ) -> Result<(), ApiError> {
+        mode: Mode,
+    ) -> Result<model::Outcome<()>, ApiError> {
+        self.refuse_too_many()?;
         let mut work = Vec::new();
         for member in &self.members {
             let server = maintenance.inventory.server.clone();
             let LunAddress { target, number } = member.named.address();
             server.may_replace_content(&target, number, force)?;
+            // The transaction makes this check itself.
+            if mode.dry_run {
+                online::refuse_displaced(&member.named.lun).map_err(|error| member.named.refused(error))?;
+            }
             let snapshot = name.map(|name| file_of(&member.image, name));
             work.push(move |lun: &PreparedLun, parents: &Arc<ParentFolders>, participant| {
                 replace::revert(lun, parents, participant, snapshot, || {
@@ -394,19 +449,28 @@ impl Group {
                 })
             });
         }
-        self.flush();
         let event = name.map_or("reset to its parent".into(), |name| format!("reverted to snapshot {name}"));
+        if mode.dry_run {
+            return Ok(self
+                .preview(&maintenance.inventory, &format!("{event}, which discards all later writes"))
+                .into());
+        }
+        self.flush();
         let change = MediumChange::Replaced { force };
-        transact(maintenance, &self.members, Action::Revert, change, &event, work).await
+        transact(maintenance, &self.members, Action::Revert, change, &event, work)
+            .await
+            .map(model::Outcome::Done)
     }
 
     pub(super) async fn delete(
         mut self,
         maintenance: &Maintenance,
-        change: &Change<'_>,
+        change: &Lock<'_>,
         name: String,
-    ) -> Result<SnapshotChanged, ApiError> {
+        mode: Mode,
+    ) -> Result<model::Outcome<SnapshotChanged>, ApiError> {
         self.select(&name)?;
+        self.refuse_too_many()?;
         let mut dependents = Dependents::default();
         let plan = |member: &Member| {
             delete::plan(member, &name, &mut dependents, &maintenance.parents)
@@ -416,7 +480,15 @@ impl Group {
         let merges: Vec<_> = self.members.iter().map(|member| &*member.named.lun).zip(&plans).collect();
         delete::check_readers(&merges, &maintenance.inventory.served(), &maintenance.parents)
             .and_then(|()| delete::check_space(&merges, &maintenance.parents))
-            .map_err(|reason| ApiError::conflict(format!("{reason}; nothing was changed")))?;
+            .map_err(|error| ApiError::from(error).and("nothing was changed"))?;
+        let event = format!("snapshot {name} deleted");
+        if mode.dry_run {
+            return Ok(Preview {
+                removed: self.files_of(&name),
+                ..self.preview(&maintenance.inventory, &event)
+            }
+            .into());
+        }
         let progress = change.report_progress(Job::Merge(self.target.clone(), name.clone()));
         change.narrow(self.members.iter().flat_map(|member| member.named.touched()).collect());
         let work = plans.into_iter().map(|plan| {
@@ -427,9 +499,9 @@ impl Group {
         });
         let work: Vec<_> = work.collect();
         self.flush();
-        let (action, event) = (Action::Delete { name: name.clone() }, format!("snapshot {name} deleted"));
+        let action = Action::Delete { name: name.clone() };
         transact(maintenance, &self.members, action, MediumChange::Same, &event, work).await?;
-        Ok(self.changed(name))
+        Ok(model::Outcome::Done(self.changed(name)))
     }
 }
 
@@ -461,11 +533,6 @@ async fn transact_boxed(
     event: &str,
     work: Vec<Box<Part>>,
 ) -> Result<(), ApiError> {
-    if members.len() > LUNS_MAX {
-        return Err(ApiError::conflict(format!(
-            "a snapshot covers at most {LUNS_MAX} LUNs; choose some with --target"
-        )));
-    }
     let volumes: Vec<&Volume> = members.iter().map(Deref::deref).collect();
     if !matches!(action, Action::Create { .. }) {
         space::use_reserves(&volumes.iter().map(|volume| &*volume.image).collect::<Vec<_>>());
@@ -493,7 +560,7 @@ async fn transact_boxed(
     // If the transaction committed, only warn about a failed cleanup, because the action is already
     // complete and durable. The exception is a snapshot deletion, where a failed cleanup is an error.
     if matches!(outcome, Some(Outcome::Committed)) && !matches!(action, Action::Delete { .. }) {
-        unsettled.for_each(|error| tracing::warn!("{}", error.reason));
+        unsettled.for_each(|error| tracing::warn!("{error}"));
     } else {
         failures.extend(unsettled.map(|error| (Cause::Own, error)));
     }
@@ -501,8 +568,8 @@ async fn transact_boxed(
     failures.sort_by_key(|(cause, _)| *cause != Cause::Own);
     let Some(((_, first), others)) = failures.split_first() else { return Ok(()) };
     let others = others.iter().filter(|(cause, _)| *cause != Cause::OtherLun);
-    let mut reasons = vec![&*first.reason];
-    reasons.extend(others.map(|(_, error)| &*error.reason));
+    let mut reasons = vec![&*first.refusal.cause];
+    reasons.extend(others.map(|(_, error)| &*error.refusal.cause));
     reasons.extend(match (outcome, action) {
         (Some(Outcome::InDoubt(_)), _) => None,
         (Some(Outcome::Committed), Action::Delete { .. }) => Some(
@@ -511,7 +578,7 @@ async fn transact_boxed(
         (Some(Outcome::Committed), _) => Some("the operation took effect on all LUNs"),
         _ => Some("the operation took effect on no LUN"),
     });
-    Err(ApiError { status: first.status, reason: reasons.join("; ") })
+    Err(ApiError::new(first.status, Refusal { cause: reasons.join("; "), ..first.refusal.clone() }))
 }
 
 /// Records one event for a change to all `members`.

@@ -60,6 +60,9 @@ pub(crate) struct DeleteSnapshot {
     pub(crate) target: Option<String>,
     /// Snapshot name.
     pub(crate) name: String,
+    /// Delete it even if Lunkeep has no record of taking it, so that only the name of its file says so.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) force: bool,
 }
 
 /// The result of a snapshot operation: create, revert, delete or cancel.

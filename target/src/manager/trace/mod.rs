@@ -12,9 +12,10 @@ use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
 
-use super::views::{holder_name, type_name};
+use super::status::views::{holder_name, type_name};
 use crate::device::reservation::Relation;
 use crate::limits::{EVENTS_WAIT_MAX, TRACE_ANSWER_LEN};
+use crate::refusal::Code;
 use crate::server::trace::{Standing, TracedPdu};
 use crate::store::audit::timestamp;
 
@@ -24,7 +25,7 @@ impl Manager {
         let wait = Duration::from_secs(asked.wait.unwrap_or(0).min(EVENTS_WAIT_MAX));
         let after = asked.after.unwrap_or(0);
         let traced = self.server.trace(Tsih(asked.session), after, wait).await;
-        let traced = traced.map_err(ApiError::conflict)?;
+        let traced = traced.map_err(|error| ApiError::conflict(Code::LimitReached, error))?;
         let traced =
             traced.ok_or_else(|| ApiError::absent(format!("there is no session {}", asked.session)))?;
         let mut last = traced.last;

@@ -3,8 +3,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use lunkeep_host::descriptors::usage;
+
 use super::{CephError, Result};
-use crate::store::files::descriptors::usage;
 
 /// Descriptors for a client's event loop and its first connections.
 const PER_CLIENT: u64 = 24;

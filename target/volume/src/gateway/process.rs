@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::LazyLock;
 
+use lunkeep_host::{Answer, boot};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
@@ -12,10 +13,11 @@ use serde::{Deserialize, Serialize};
 const INITIAL_NAMESPACE: u64 = 0xEFFF_FFFC;
 
 static OWN: LazyLock<Option<Process>> = LazyLock::new(|| {
+    // Other releases compare the boot IDs as text, so the usual one is preferred.
     let machine = fs::read("/etc/machine-id").ok().filter(|id| id.len() >= 32);
     Some(Process {
         machine: machine.map(|id| crc32c::crc32c(&id)),
-        boot: fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().into(),
+        boot: boot::procfs_id().or_else(boot::current)?.to_string(),
         namespace: fs::metadata("/proc/self/ns/pid").ok()?.ino(),
         pid: std::process::id().try_into().ok()?,
     })
@@ -46,12 +48,14 @@ impl Process {
         if self.namespace != earlier.namespace {
             return false;
         }
-        if self.boot == earlier.boot {
+        let has_rebooted = boot::has_rebooted_since(&earlier.boot);
+        if has_rebooted == Answer::No {
             return Pid::from_raw(earlier.pid.max(0))
                 .is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH));
         }
         // The host has rebooted. A container could have moved to another host, with its identifier and address.
-        is_same_host
+        has_rebooted == Answer::Yes
+            && is_same_host
             && self.namespace == INITIAL_NAMESPACE
             && self.machine.is_some()
             && self.machine == earlier.machine
@@ -67,7 +71,7 @@ mod tests {
         let own = Process { machine: Some(1), namespace: INITIAL_NAMESPACE, ..OWN.clone().unwrap() };
         // This is above PID_MAX_LIMIT.
         let exited = Process { pid: 1 << 23, ..own.clone() };
-        let rebooted = Process { boot: "earlier".into(), ..exited.clone() };
+        let rebooted = Process { boot: uuid::Uuid::max().to_string(), ..exited.clone() };
         let contained = |process: &Process| Process { namespace: 1, ..process.clone() };
         assert!(own.has_outlived(&exited, false) && own.has_outlived(&rebooted, true));
         assert!(!own.has_outlived(&own, true) && !own.has_outlived(&contained(&exited), true));

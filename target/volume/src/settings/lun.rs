@@ -40,6 +40,10 @@ pub struct LunSettings {
     pub allow_in_use: bool,
     pub removable: bool,
     pub optional: bool,
+    pub medium: Option<PathBuf>,
+    pub medium_format: Option<DiskFormat>,
+    pub medium_block_size: Option<u32>,
+    pub medium_read_only: bool,
     pub serial: Option<Serial>,
     pub identity: ChosenIdentity,
     pub write_through: bool,
@@ -109,6 +113,11 @@ pub const OPTIONS: &[LunOption] = &[
     option!(removable, "removable", Flag, Update, flag, "The medium can be ejected and loaded"),
     // See [CD-ROM drives](../operating/luns.md#serve-a-cd-rom).
     option!("type" => device_type, "type=cd", Text, Reopen, value, "`disk`, or `cd` for a CD-ROM drive, which is read-only and removable; absent: `disk`"),
+    // `ctl lun insert` [saves](../operating/luns.md#serve-a-cd-rom) these four.
+    option!(medium, "medium=PATH", Path, Reopen, path, "The image that a removable LUN has loaded in place of its own; in JSON, an absolute path"),
+    option!(medium_format, "medium_format=raw", Text, Reopen, parsed, "Format of `medium`; absent: detected from name and content"),
+    option!(medium_block_size, "medium_block=4096", Number, Reopen, block_size, "Logical block size of `medium`, 512 or 4096"),
+    option!(medium_read_only, "medium_ro", Flag, Reopen, flag, "Reject writes to `medium`"),
     option!(optional, "optional", Flag, Open, flag, "The server starts even if the image cannot be opened, and shows the LUN as failed"),
     option!(serial, "serial=TEXT", Text, Update, parsed, "Serial number of 1 to 64 ASCII characters; absent: the stored one"),
     option!(serial_width in identity, "serial_width=36", Number, Update, serial_width, "Right-align the serial number in this many bytes, 1 to 64"),
@@ -293,6 +302,7 @@ impl LunSettings {
         if is_nbd(&self.path) {
             self.validate_nbd()?;
         }
+        self.validate_medium()?;
         match &self.from {
             _ if self.driver.is_some() && self.qemu_format().is_none() => Err((
                 "driver",
@@ -334,6 +344,19 @@ impl LunSettings {
         }
     }
 
+    fn validate_medium(&self) -> Result<(), (&'static str, &'static str)> {
+        let has_options =
+            self.medium_format.is_some() || self.medium_block_size.is_some() || self.medium_read_only;
+        match &self.medium {
+            None if has_options => Err(("medium", "the options of a medium require `medium`")),
+            Some(_) if !self.removable => Err(("medium", "`medium` requires `removable`")),
+            Some(medium) if is_remote(medium) || is_remote(&self.path) => {
+                Err(("medium", "an RBD image or NBD export cannot be a removable medium, nor hold one"))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn validate_nbd(&self) -> Result<(), (&'static str, &'static str)> {
         NbdUrl::parse(&self.path.to_string_lossy(), Path::new("")).map_err(|reason| ("path", reason))?;
         let for_files = ["format", "driver", "size", "from", "break_children", "removable", "cache"];
@@ -368,7 +391,7 @@ impl LunSettings {
     }
 
     /// Whether applying the `new` settings requires reopening the LUN or updating it in place.
-    pub(crate) fn needs_update(&self, new: &Self) -> bool {
+    pub fn needs_update(&self, new: &Self) -> bool {
         self.needs_reopen(new) || self.differences(new).any(|option| option.effect == Effect::Update)
     }
 
@@ -390,7 +413,7 @@ impl LunSettings {
     }
 
     /// Formats the configured identifiers that must be unique among all LUNs, such as the serial number.
-    pub(crate) fn identifiers(&self) -> Vec<String> {
+    pub fn identifiers(&self) -> Vec<String> {
         self.identity.unique(self.serial.as_ref().map(Serial::as_str))
     }
 
@@ -414,6 +437,28 @@ impl LunSettings {
             device_type: self.device_type,
             allow_in_use: self.allow_in_use,
         }
+    }
+
+    /// How to open the medium that is loaded in place of the image.
+    pub fn loaded_medium(&self) -> Option<LunSpec> {
+        Some(LunSpec {
+            path: self.medium.clone()?,
+            format: self.medium_format,
+            create: None,
+            logical_block: self.medium_block_size,
+            read_only: self.read_only || self.medium_read_only,
+            serial: None,
+            allow_in_use: false,
+            ..self.image()
+        })
+    }
+
+    /// Sets the options from which [`Self::loaded_medium`] gives `medium`.
+    pub fn set_medium(&mut self, medium: Option<&LunSpec>) {
+        self.medium = medium.map(|medium| medium.path.clone());
+        self.medium_format = medium.and_then(|medium| medium.format?.name().parse().ok());
+        self.medium_block_size = medium.and_then(|medium| medium.logical_block);
+        self.medium_read_only = !self.read_only && medium.is_some_and(|medium| medium.read_only);
     }
 
     pub(crate) fn golden(&self) -> Option<Golden> {

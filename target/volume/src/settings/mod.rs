@@ -18,12 +18,14 @@ pub mod login;
 pub mod lun;
 pub mod model;
 pub mod name;
+pub mod part;
 pub mod paths;
 #[cfg(feature = "cli")]
 pub mod plan;
 #[cfg(feature = "cli")]
 pub mod portal_addresses;
 pub mod replicated;
+pub mod restriction;
 pub mod secret;
 pub mod spec;
 pub mod token;

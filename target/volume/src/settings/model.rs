@@ -235,12 +235,58 @@ impl ServeSpec {
 
     /// The image of a LUN, following `same_as`.
     pub fn image(&self, lun: &LunAddress) -> Option<&LunSettings> {
+        self.lun(self.origin(lun)?)?.image()
+    }
+
+    /// The LUN whose entry has the image of `lun`.
+    pub fn origin<'a>(&'a self, lun: &'a LunAddress) -> Option<&'a LunAddress> {
         match self.lun(lun)? {
-            LunSource::Image(image) => Some(image),
-            LunSource::SameAs(origin) => match self.lun(origin)? {
-                LunSource::Image(image) => Some(image),
-                LunSource::SameAs(_) => None,
-            },
+            LunSource::Image(_) => Some(lun),
+            LunSource::SameAs(origin) => Some(origin),
+        }
+    }
+
+    /// The image of `lun`, to change its options. `None` unless it is the image at `path`.
+    pub fn image_mut(&mut self, lun: &LunAddress, path: &Path) -> Option<&mut LunSettings> {
+        let origin = self.origin(lun)?.clone();
+        match self.target_mut(&origin.target)?.luns.get_mut(&origin.number)? {
+            LunSource::Image(image) if absolute(&image.path) == absolute(path) => Some(image),
+            _ => None,
+        }
+    }
+
+    /// Removes the LUNs `numbers` of a target. The first LUN that is `same_as` one of them takes over its image.
+    pub fn remove_luns(&mut self, name: &IscsiName, numbers: &[u16]) {
+        let Some(target) = self.target_mut(name) else { return };
+        let mut gone: BTreeMap<u16, LunSource> =
+            numbers.iter().filter_map(|number| target.luns.remove_entry(number)).collect();
+        for target in &mut self.targets {
+            let Some(own_name) = &target.name else { continue };
+            for (&number, lun) in &mut target.luns {
+                let LunSource::SameAs(origin) = lun else { continue };
+                if origin.target == *name
+                    && let Some(source) = gone.get_mut(&origin.number)
+                {
+                    *lun = source.clone();
+                    if source.image().is_some() {
+                        *source = LunSource::SameAs(LunAddress { target: own_name.clone(), number });
+                    }
+                }
+            }
+        }
+    }
+
+    /// Removes a target, as [`Self::remove_luns`] removes its LUNs.
+    pub fn remove_target(&mut self, name: &IscsiName) {
+        let Some(target) = self.target(name) else { return };
+        self.remove_luns(name, &Vec::from_iter(target.luns.keys().copied()));
+        self.targets.retain(|target| target.name.as_ref() != Some(name));
+    }
+
+    /// Removes the grants of `lun`, so that none applies to the next disk with its number.
+    pub fn remove_grants(&mut self, lun: &LunAddress) {
+        if let Some(target) = self.target_mut(&lun.target) {
+            target.access.remove_lun(lun.number, &Vec::from_iter(target.luns.keys().copied()));
         }
     }
 
@@ -305,7 +351,7 @@ pub struct WebSpec {
 }
 
 /// A target node.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct TargetSpec {
     /// Its name; by default one is generated at the first start and stored.
     pub name: Option<IscsiName>,
@@ -330,6 +376,20 @@ impl TargetSpec {
         self.name.as_ref().and_then(name::note).into_iter().chain(secrets).chain(selectors)
     }
 
+    /// A copy of its settings.
+    #[must_use]
+    pub fn without_luns(&self) -> Self {
+        Self {
+            name: self.name.clone(),
+            alias: self.alias.clone(),
+            luns: BTreeMap::new(),
+            access: self.access.clone(),
+            login: self.login.clone(),
+            portal_groups: self.portal_groups.clone(),
+            redirect: self.redirect.clone(),
+        }
+    }
+
     /// The LUNs that have an image.
     pub fn images(&self) -> impl Iterator<Item = (u16, &LunSettings)> {
         self.luns.iter().filter_map(|(number, source)| match source {
@@ -347,6 +407,15 @@ pub enum LunSource {
     Image(LunSettings),
     /// The logical unit of another LUN.
     SameAs(LunAddress),
+}
+
+impl LunSource {
+    pub const fn image(&self) -> Option<&LunSettings> {
+        match self {
+            Self::Image(image) => Some(image),
+            Self::SameAs(_) => None,
+        }
+    }
 }
 
 impl ServeSpec {

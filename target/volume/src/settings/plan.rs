@@ -1,46 +1,37 @@
-//! Computes the difference between two configurations, without applying it.
+//! Turns the [difference](super::part) between two configurations into the steps that apply it.
 //!
-//! A LUN whose image or options differ is updated in place if possible. Otherwise it is removed and added again, as
-//! is any LUN that is `same_as` it. If settings that need a restart differ, all of them are reported and there is no
-//! plan.
+//! A LUN whose options differ is updated in place if possible. Otherwise it is removed and added again, as is any
+//! LUN that is `same_as` it. If settings that need a restart differ, all of them are reported and there is no plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use lunkeep_common::name::IscsiName;
 
-use super::io::LunIo;
 use super::lun::LunSettings;
 use super::model::{LunSource, ServeSpec, TargetSpec};
+use super::part::{Part, by_name};
 use super::spec::LunAddress;
 
-/// The difference between two configurations.
+/// The steps from one configuration to another.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// Targets to remove.
-    pub removed_targets: Vec<IscsiName>,
-    /// New targets, with only their image LUNs; `same_as` LUNs are in `added_luns`.
-    pub added_targets: Vec<(IscsiName, TargetSpec)>,
-    /// Targets whose access rules, login keys, alias or redirection are different.
-    pub changed_targets: Vec<(IscsiName, TargetSpec)>,
+    pub removed_targets: BTreeSet<IscsiName>,
+    /// New targets, without their LUNs.
+    pub added_targets: BTreeMap<IscsiName, TargetSpec>,
+    /// Targets whose access rules, login keys, alias or redirection are different, without their LUNs.
+    pub changed_targets: BTreeMap<IscsiName, TargetSpec>,
     /// Removed or replaced LUNs of the remaining targets.
-    pub removed_luns: Vec<LunAddress>,
-    /// New or replaced LUNs.
-    pub added_luns: Vec<(LunAddress, LunSource)>,
-    /// LUNs whose options are changed in place.
-    pub updated_luns: Vec<(LunAddress, LunSettings)>,
-    /// Image LUNs that are new or replaced, or whose I/O settings changed.
-    pub io: Vec<IoChange>,
+    pub removed_luns: BTreeSet<LunAddress>,
+    /// New or replaced LUNs, including those of new targets.
+    pub added_luns: BTreeMap<LunAddress, LunSource>,
+    /// LUNs that go on serving their disk under another entry: with other options, or because `same_as` now
+    /// leads there another way.
+    pub updated_luns: BTreeMap<LunAddress, LunSource>,
 }
 
-/// What a reload does to the I/O settings of a LUN.
-#[derive(Clone, Debug)]
-pub struct IoChange {
-    pub lun: LunAddress,
-    /// `None` if the reload adds or replaces the LUN.
-    pub old: Option<LunIo>,
-    pub new: LunIo,
-}
+/// Says whether a served LUN can get new settings without being removed.
+pub type MayUpdate<'a> = dyn Fn(&LunAddress, &LunSettings) -> bool + 'a;
 
 impl Plan {
     /// Whether the plan keeps a served LUN, rather than removing or replacing it.
@@ -48,179 +39,169 @@ impl Plan {
         !self.removed_targets.contains(&lun.target) && !self.removed_luns.contains(lun)
     }
 
-    /// Drops `lun`, and the LUNs that are `same_as` it, from the planned additions. Returns the dropped LUNs.
-    pub fn leave_out(&mut self, lun: &LunAddress) -> Vec<LunAddress> {
-        for (_, target) in self.added_targets.iter_mut().filter(|(name, _)| *name == lun.target) {
-            target.luns.remove(&lun.number);
-        }
-        let mut left_out = vec![lun.clone()];
-        self.added_luns.retain(|(own, source)| {
-            let is_export = matches!(source, LunSource::SameAs(origin) if origin == lun);
-            left_out.extend(is_export.then(|| own.clone()));
-            own != lun && !is_export
-        });
-        left_out
+    /// The new LUNs that have an image of their own.
+    pub fn added_images(&self) -> impl Iterator<Item = (&LunAddress, &LunSettings)> {
+        self.added_luns.iter().filter_map(|(lun, source)| Some((lun, source.image()?)))
     }
 
-    /// Computes the changes that turn `old` into `new`. Every target in both must have a name. `may_update`
-    /// says whether a LUN's new settings can be applied without removing the LUN.
+    /// The LUNs whose options are changed in place.
+    pub fn updated_images(&self) -> impl Iterator<Item = (&LunAddress, &LunSettings)> {
+        self.updated_luns.iter().filter_map(|(lun, source)| Some((lun, source.image()?)))
+    }
+
+    /// The settings that the plan gives a new or changed target.
+    pub fn settings_of(&self, name: &IscsiName) -> Option<&TargetSpec> {
+        self.added_targets.get(name).or_else(|| self.changed_targets.get(name))
+    }
+
+    /// Drops `lun`, and the LUNs that are `same_as` it, from the planned additions. Returns the dropped LUNs.
+    pub fn leave_out(&mut self, lun: &LunAddress) -> Vec<(LunAddress, LunSource)> {
+        let export = LunSource::SameAs(lun.clone());
+        self.added_luns.extract_if(.., |own, source| own == lun || *source == export).collect()
+    }
+
+    /// Computes the steps that turn `old` into `new`. Every target in both must have a name.
     ///
     /// # Errors
     /// Returns the keys that differ and need a restart.
     pub fn between(
         old: &ServeSpec,
         new: &ServeSpec,
-        may_update: &dyn Fn(&LunAddress, &LunSettings) -> bool,
+        may_update: &MayUpdate<'_>,
     ) -> Result<Self, Vec<String>> {
         let restart = needs_restart(old, new);
         if !restart.is_empty() {
             return Err(restart);
         }
-        let (old, new) = (by_name(old), by_name(new));
-        let mut plan = Self {
-            removed_targets: old
-                .keys()
-                .filter(|name| !new.contains_key(*name))
-                .map(|&name| name.clone())
-                .collect(),
-            ..Self::default()
-        };
-        plan.updated_luns = updatable(&old, &new);
-        plan.updated_luns.retain(|(lun, settings)| may_update(lun, settings));
-        let replaced = replaced(&old, &new, &plan.updated_luns.iter().map(|(lun, _)| lun).collect());
-        for (&name, &target) in &new {
-            let address = |number: u16| LunAddress { target: name.clone(), number };
-            match old.get(name) {
-                None => {
-                    let (images, shared) = target
-                        .luns
-                        .iter()
-                        .partition::<Vec<_>, _>(|(_, source)| matches!(source, LunSource::Image(_)));
-                    let luns = images.into_iter().map(|(number, source)| (*number, source.clone()));
-                    let spec = TargetSpec { luns: luns.collect(), ..TargetSpec::clone(target) };
-                    plan.added_targets.push((name.clone(), spec));
-                    plan.added_luns.extend(
-                        shared.into_iter().map(|(number, source)| (address(*number), source.clone())),
-                    );
+        let parts = Part::between(old, new);
+        let old = Luns(by_name(old));
+        let new = Luns(by_name(new));
+        let mut plan = Self::default();
+        let mut changed = BTreeSet::new();
+        for part in parts {
+            match part {
+                Part::Access(None) => {}
+                Part::Key(name, _) | Part::Access(Some(name)) => {
+                    let settings = new.0[&name].without_luns();
+                    plan.changed_targets.insert(name, settings);
                 }
-                Some(before) => {
-                    if !same_settings(before, target) {
-                        plan.changed_targets.push((name.clone(), TargetSpec::clone(target)));
-                    }
-                    let gone = before.luns.keys().filter(|number| {
-                        !target.luns.contains_key(number) || replaced.contains(&(name, **number))
-                    });
-                    plan.removed_luns.extend(gone.map(|number| address(*number)));
-                    let come = target.luns.iter().filter(|(number, _)| {
-                        !before.luns.contains_key(number) || replaced.contains(&(name, **number))
-                    });
-                    plan.added_luns.extend(come.map(|(number, source)| (address(*number), source.clone())));
-                }
-            }
-            for (number, lun) in target.images() {
-                let before = match old.get(name).and_then(|before| before.luns.get(&number)) {
-                    Some(LunSource::Image(before)) if !replaced.contains(&(name, number)) => {
-                        Some(before.io())
-                    }
-                    _ => None,
-                };
-                if before != Some(lun.io()) {
-                    plan.io.push(IoChange { lun: address(number), old: before, new: lun.io() });
-                }
+                Part::Target(name) => match new.0.get(&name) {
+                    Some(target) => plan.add_target(name, target),
+                    None => drop(plan.removed_targets.insert(name)),
+                },
+                Part::Lun(lun) => match (old.get(&lun), new.get(&lun)) {
+                    (Some(_), Some(_)) => drop(changed.insert(lun)),
+                    (None, Some(source)) => drop(plan.added_luns.insert(lun, source.clone())),
+                    (_, None) => drop(plan.removed_luns.insert(lun)),
+                },
             }
         }
-        // Add `same_as` LUNs last, because the LUNs that they refer to must exist first.
-        plan.added_luns.sort_by_key(|(_, source)| matches!(source, LunSource::SameAs(_)));
+        plan.sort_images(&old, &new, &changed, may_update);
+        plan.sort_exports(&old, &new);
         Ok(plan)
     }
-}
 
-fn by_name(spec: &ServeSpec) -> BTreeMap<&IscsiName, &TargetSpec> {
-    spec.targets.iter().filter_map(|target| Some((target.name.as_ref()?, target))).collect()
-}
-
-/// The LUNs whose changed options can all be applied without removing the LUN. If an identifier such as a
-/// serial number moves from one LUN to another, neither LUN qualifies, so that initiators never see the
-/// identifier on two disks.
-fn updatable(
-    old: &BTreeMap<&IscsiName, &TargetSpec>,
-    new: &BTreeMap<&IscsiName, &TargetSpec>,
-) -> Vec<(LunAddress, LunSettings)> {
-    let (old, new) = (images(old), images(new));
-    let mut users: BTreeMap<String, BTreeSet<&LunAddress>> = BTreeMap::new();
-    for (lun, settings) in old.iter().chain(&new) {
-        for identifier in settings.identifiers() {
-            users.entry(identifier).or_default().insert(lun);
+    fn add_target(&mut self, name: IscsiName, target: &TargetSpec) {
+        for (&number, source) in &target.luns {
+            self.added_luns.insert(LunAddress { target: name.clone(), number }, source.clone());
         }
+        self.added_targets.insert(name, target.without_luns());
     }
-    let passing: BTreeSet<_> = users.into_values().filter(|luns| luns.len() > 1).flatten().collect();
-    let is_updatable = |(lun, settings): &(&LunAddress, &&LunSettings)| {
-        !passing.contains(lun)
-            && old.get(lun).is_some_and(|old| old.needs_update(settings) && !old.needs_reopen(settings))
-    };
-    new.iter()
-        .filter(is_updatable)
-        .map(|(lun, settings)| (lun.clone(), LunSettings::clone(settings)))
-        .collect()
-}
 
-fn images<'a>(targets: &BTreeMap<&'a IscsiName, &'a TargetSpec>) -> BTreeMap<LunAddress, &'a LunSettings> {
-    let all = targets.iter().flat_map(|(&name, &target)| {
-        target.images().map(move |(number, lun)| (LunAddress { target: name.clone(), number }, lun))
-    });
-    all.collect()
-}
+    fn replace(&mut self, lun: &LunAddress, source: &LunSource) {
+        self.removed_luns.insert(lun.clone());
+        self.added_luns.insert(lun.clone(), source.clone());
+    }
 
-/// The LUNs that must be removed and added again: those that differ between `old` and `new` and are not
-/// `updated` in place, and the `same_as` LUNs that refer to them.
-fn replaced<'a>(
-    old: &BTreeMap<&'a IscsiName, &'a TargetSpec>,
-    new: &BTreeMap<&'a IscsiName, &'a TargetSpec>,
-    updated: &BTreeSet<&LunAddress>,
-) -> BTreeSet<(&'a IscsiName, u16)> {
-    let mut replaced = BTreeSet::new();
-    let stays = |target: &IscsiName, number: u16| {
-        let is_there = |all: &BTreeMap<&IscsiName, &TargetSpec>| {
-            all.get(target).is_some_and(|target| target.luns.contains_key(&number))
-        };
-        is_there(old) && is_there(new)
-    };
-    for (name, target) in new {
-        let Some(before) = old.get(name) else { continue };
-        for (number, source) in &target.luns {
-            if before.luns.get(number).is_some_and(|other| !same_lun(other, source))
-                && !updated.contains(&LunAddress { target: (*name).clone(), number: *number })
-            {
-                replaced.insert((*name, *number));
+    /// Decides for each of the `changed` LUNs that is to have an image whether it is updated or replaced.
+    fn sort_images(
+        &mut self,
+        old: &Luns<'_>,
+        new: &Luns<'_>,
+        changed: &BTreeSet<LunAddress>,
+        may_update: &MayUpdate<'_>,
+    ) {
+        let mut inherited = BTreeSet::new();
+        let passing = self.with_passing_identifiers(old, new, changed);
+        for lun in changed {
+            let Some(source @ LunSource::Image(after)) = new.get(lun) else { continue };
+            let Some((origin, before)) = old.origin(lun) else {
+                self.replace(lun, source);
+                continue;
+            };
+            // One `same_as` LUN can take over the image from a LUN that gives it up.
+            let is_given_up = new.get(origin).and_then(LunSource::image).is_none();
+            let has_disk = origin == lun || is_given_up && inherited.insert(origin);
+            let is_possible = !before.needs_update(after)
+                || !before.needs_reopen(after) && !passing.contains(lun) && may_update(lun, after);
+            if has_disk && is_possible {
+                self.updated_luns.insert(lun.clone(), source.clone());
+            } else {
+                self.replace(lun, source);
             }
         }
     }
-    let direct = replaced.clone();
-    for (name, target) in new {
-        for (number, source) in &target.luns {
-            let LunSource::SameAs(origin) = source else { continue };
-            let is_reopened = !stays(&origin.target, origin.number)
-                || direct.iter().any(|(name, number)| **name == origin.target && *number == origin.number);
-            if is_reopened && stays(name, *number) {
-                replaced.insert((*name, *number));
+
+    /// Replaces the `same_as` LUNs that would otherwise export another disk than the LUN that they name.
+    fn sort_exports(&mut self, old: &Luns<'_>, new: &Luns<'_>) {
+        for (&name, target) in &new.0 {
+            for (&number, source) in &target.luns {
+                let LunSource::SameAs(origin) = source else { continue };
+                let lun = LunAddress { target: name.clone(), number };
+                let Some(before) = old.get(&lun) else { continue };
+                let disk_of = |lun| old.origin(lun).map(|(origin, _)| origin);
+                if !self.keeps(origin) || disk_of(&lun) != disk_of(origin) {
+                    self.replace(&lun, source);
+                } else if before != source {
+                    self.updated_luns.insert(lun, source.clone());
+                }
             }
         }
     }
-    replaced
-}
 
-fn same_lun(one: &LunSource, other: &LunSource) -> bool {
-    match (one, other) {
-        (LunSource::Image(one), LunSource::Image(other)) => !one.needs_update(other),
-        _ => one == other,
+    /// The LUNs between which an identifier such as a serial number moves. They are not updated in place, so that
+    /// initiators never see the identifier on two disks.
+    fn with_passing_identifiers(
+        &self,
+        old: &Luns<'_>,
+        new: &Luns<'_>,
+        changed: &BTreeSet<LunAddress>,
+    ) -> BTreeSet<LunAddress> {
+        let mut luns: Vec<LunAddress> =
+            changed.iter().chain(&self.removed_luns).chain(self.added_luns.keys()).cloned().collect();
+        for name in &self.removed_targets {
+            luns.extend(old.0[name].luns.keys().map(|&number| LunAddress { target: name.clone(), number }));
+        }
+        let mut users: BTreeMap<String, BTreeSet<&LunAddress>> = BTreeMap::new();
+        for lun in &luns {
+            for image in [old.get(lun), new.get(lun)].into_iter().flatten().filter_map(LunSource::image) {
+                for identifier in image.identifiers() {
+                    users.entry(identifier).or_default().insert(lun);
+                }
+            }
+        }
+        users.into_values().filter(|luns| luns.len() > 1).flatten().cloned().collect()
     }
 }
 
-fn same_settings(one: &TargetSpec, other: &TargetSpec) -> bool {
-    one.alias == other.alias
-        && one.access == other.access
-        && one.redirect == other.redirect
-        && one.login == other.login
+/// The LUNs of a configuration, by target.
+struct Luns<'a>(BTreeMap<&'a IscsiName, &'a TargetSpec>);
+
+impl<'a> Luns<'a> {
+    fn get(&self, lun: &LunAddress) -> Option<&'a LunSource> {
+        self.0.get(&lun.target)?.luns.get(&lun.number)
+    }
+
+    /// The LUN that has the image of `lun`, and that image.
+    fn origin<'b>(&self, lun: &'b LunAddress) -> Option<(&'b LunAddress, &'a LunSettings)>
+    where
+        'a: 'b,
+    {
+        match self.get(lun)? {
+            LunSource::Image(image) => Some((lun, image)),
+            LunSource::SameAs(origin) => Some((origin, self.get(origin)?.image()?)),
+        }
+    }
 }
 
 /// The names of the server-wide access settings that differ between `old` and `new`. The new values apply to

@@ -1,5 +1,6 @@
 //! The values that settings are made of: addresses, credentials and image options.
 
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -128,37 +129,20 @@ pub enum Authentication {
 }
 
 impl Authentication {
-    /// CHAP with these users, or no authentication if there are none. Use [`Self::check_own_secret`] to check
+    /// CHAP with these users, or no authentication if there are none. Use [`UserSecrets`] to check
     /// the mutual CHAP secret across targets.
     ///
     /// # Errors
     /// Fails on a duplicate user, or mutual CHAP without a user.
     pub fn chap(users: Vec<Credential>, mutual: Option<Credential>) -> Result<Self, SettingError> {
-        for (n, user) in users.iter().enumerate() {
-            if users.iter().take(n).any(|other| other.name == user.name) {
-                return Err(SettingError::Repeated("CHAP user", user.name.clone()));
-            }
+        let mut names = HashSet::new();
+        if let Some(user) = users.iter().find(|user| !names.insert(&user.name)) {
+            return Err(SettingError::Repeated("CHAP user", user.name.clone()));
         }
         match (users.is_empty(), mutual) {
             (true, None) => Ok(Self::None),
             (true, Some(_)) => Err(SettingError::Combination("mutual CHAP needs at least one CHAP user")),
             (false, mutual) => Ok(Self::Chap { users, mutual }),
-        }
-    }
-
-    /// Checks the mutual CHAP secret against that of every user in `all`: on this target, on the others, and
-    /// for discovery.
-    ///
-    /// # Errors
-    /// Names a user who has the same secret.
-    pub fn check_own_secret<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Result<(), SettingError> {
-        let Self::Chap { mutual: Some(own), .. } = self else { return Ok(()) };
-        let mut users = all.into_iter().flat_map(Self::users);
-        // RFC 7143 §9.2.1: if a user had the same secret, an initiator could reflect that user's challenge to
-        // this target and replay the response.
-        match users.find(|user| user.secret == own.secret) {
-            Some(user) => Err(SettingError::SharedSecret { user: user.name.clone(), own: own.name.clone() }),
-            None => Ok(()),
         }
     }
 
@@ -179,6 +163,29 @@ impl Authentication {
     /// The users and the target's own credential.
     pub(crate) fn credentials(&self) -> impl Iterator<Item = &Credential> {
         self.users().iter().chain(self.mutual())
+    }
+}
+
+/// The users of all targets and of discovery, by their secrets.
+pub struct UserSecrets<'a>(HashMap<&'a [u8], &'a Credential>);
+
+impl<'a> UserSecrets<'a> {
+    pub fn of(all: impl IntoIterator<Item = &'a Authentication>) -> Self {
+        let mut secrets = HashMap::new();
+        for user in all.into_iter().flat_map(Authentication::users) {
+            secrets.entry(user.secret.bytes()).or_insert(user);
+        }
+        Self(secrets)
+    }
+
+    /// Checks that no user has the mutual CHAP secret of `authentication`. An initiator could otherwise reflect
+    /// that user's challenge to the target and replay the response (RFC 7143 §9.2.1).
+    pub fn check_mutual(&self, authentication: &Authentication) -> Result<(), SettingError> {
+        let Some(own) = authentication.mutual() else { return Ok(()) };
+        match self.0.get(own.secret.bytes()) {
+            Some(user) => Err(SettingError::SharedSecret { user: user.name.clone(), own: own.name.clone() }),
+            None => Ok(()),
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Errors of opening, changing and closing LUNs.
 
+mod explain;
+
 use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,6 +19,7 @@ use crate::backend::file::HostFileError;
 use crate::backend::file::host_parents::ParentFolderError;
 use crate::image::{CopyError, DiskError, DiskFormat, Format, OpenError};
 use crate::limits::MAX_CHAIN_DEPTH;
+use crate::refusal::Explain as _;
 use crate::settings::control_socket::ControlError;
 use crate::settings::spec::LunAddress;
 use crate::store::lun_state::LunStateError;
@@ -56,17 +59,10 @@ pub enum PrepareError {
     #[error("cannot get random bytes: {0}")]
     Random(getrandom::Error),
     /// Two LUNs have the same image.
-    #[error(
-        "{} is given twice, as {first} and as {second}; an image can back only one LUN. To export it through several \
-         targets, give it once and write `same_as = \"TARGET/NUMBER\"` in the other targets",
-        path.display()
-    )]
+    #[error("{}", self.explain())]
     SameImage { path: PathBuf, first: String, second: String },
     /// A new LUN has the image of a LUN that is open.
-    #[error(
-        "{} is already the image of LUN {lun}; to export it again, use `ctl lun add --same-as`, or `same_as` in a file",
-        path.display()
-    )]
+    #[error("{}", self.explain())]
     ServedImage { path: PathBuf, lun: String },
     /// Two LUNs have the same serial number or NAA designator.
     #[error(
@@ -86,6 +82,9 @@ pub enum PrepareError {
         /// The LUN that `same_as` refers to.
         named: LunAddress,
     },
+    /// The image has a name that Lunkeep uses itself.
+    #[error(transparent)]
+    Name(crate::refusal::Refusal),
     /// The control socket cannot be created.
     #[error(transparent)]
     Control(#[from] ControlError),
@@ -146,23 +145,23 @@ pub enum MoveError {
     OtherReader(PathBuf),
     #[error("{} exists already; choose another name", .0.display())]
     Exists(PathBuf),
-    #[error("{} is not a name for a {format} image; keep the extension, or use `ctl lun convert`", to.display())]
+    #[error("{}", self.explain())]
     OtherExtension { to: PathBuf, format: DiskFormat },
-    #[error("{} is on another file system; use `ctl lun convert`", .0.display())]
+    #[error("{}", self.explain())]
     OtherFileSystem(PathBuf),
-    #[error("{} names other files, so it must stay in their directory; `ctl lun convert` makes one file of them", .0.display())]
+    #[error("{}", self.explain())]
     NamesFiles(PathBuf),
     #[error("{} contains a \\, which an image cannot record; choose another name", .0.display())]
     Backslash(PathBuf),
-    #[error("snapshot {0} is partly deleted; finish that with `ctl snapshot delete`")]
+    #[error("{}", self.explain())]
     Merging(String),
     #[error("LUN {lun} reads {}; delete, remove or detach that LUN first", path.display())]
     Read { path: PathBuf, lun: String },
     #[error("{} is write-protected; change its permissions first", .0.display())]
     Protected(PathBuf),
-    #[error("{} is served read-only, as a golden image is; use `ctl lun remove`, which keeps the file", .0.display())]
+    #[error("{}", self.explain())]
     ReadOnly(PathBuf),
-    #[error("{cause}. The configuration still has the new path, so change that back: {source}")]
+    #[error("{}", self.explain())]
     StillSaved { cause: Box<VolumeError>, source: io::Error },
     #[error("the rename is not finished: {0}. Fix that, then remove the LUN and add its new file")]
     Unfinished(io::Error),
@@ -173,31 +172,19 @@ pub enum MoveError {
 pub enum VolumeError {
     #[error("{} is served read-only", .0.display())]
     ReadOnly(PathBuf),
-    #[error("{} is closed; use `ctl lun reopen` first", .0.display())]
+    #[error("{}", self.explain())]
     Closed(PathBuf),
     #[error("{} already has {len} bytes; give at least that size, because a smaller one would truncate it", path.display())]
     WouldTruncate { path: PathBuf, len: u64 },
-    #[error("{} was truncated by another process; use `ctl lun reopen` first, or `ctl lun insert` if it is ejected", .0.display())]
+    #[error("{}", self.explain())]
     Truncated(PathBuf),
-    #[error(
-        "{} was moved, replaced or removed while being served; nothing was changed. Move it back or, before the \
-         server stops, rescue its data by converting the LUN: `ctl lun convert`",
-        .0.display()
-    )]
+    #[error("{}", self.explain())]
     Replaced(PathBuf),
-    #[error("{} was replaced while it was closed. Move it back, and run `ctl lun reopen`", .0.display())]
+    #[error("{}", self.explain())]
     ReplacedWhileClosed(PathBuf),
-    #[error(
-        "{} was moved, replaced or removed since it was inserted: give its path to insert the current file. The initiators' \
-         earlier data is in the former file, which they get if they load the medium themselves while the LUN is healthy",
-        .0.display()
-    )]
+    #[error("{}", self.explain())]
     MediumReplaced(PathBuf),
-    #[error(
-        "a backing file or extent of {} was moved or replaced; give the image's path to insert the current \
-         files",
-        .0.display()
-    )]
+    #[error("{}", self.explain())]
     BackingReplaced(PathBuf),
     #[error("{} is a {found} image, not {wanted}", path.display())]
     OtherFormat { path: PathBuf, found: DiskFormat, wanted: DiskFormat },
@@ -216,6 +203,8 @@ pub enum VolumeError {
     ChildSize { size: u64, parent: u64, format: Format, rule: &'static str },
     #[error("{}: it has no parent", .0.display())]
     NoParent(PathBuf),
+    #[error("{}", self.explain())]
+    Reserved(PathBuf),
     #[error("{} cannot be written: it is the parent of {}, which is {lun}", path.display(), child.display())]
     ServedChild { path: PathBuf, child: PathBuf, lun: String },
     #[error("the parents of {} have changed; reopen the LUN", .0.display())]
@@ -224,7 +213,7 @@ pub enum VolumeError {
     Recovery { path: PathBuf, source: Box<OpenError> },
     #[error("{0:?} cannot be part of a file name")]
     SnapshotName(String),
-    #[error("{} exists already; choose another --name", .0.display())]
+    #[error("{}", self.explain())]
     SnapshotExists(PathBuf),
     #[error("it has the snapshot {0}; delete its snapshots first")]
     HasSnapshot(String),
@@ -239,15 +228,13 @@ pub enum VolumeError {
         parent.display()
     )]
     UnlistedParent { name: String, parent: PathBuf },
-    #[error("{}: {source}{}", path.display(), source.advice())]
+    #[error("{}", self.explain())]
     Dependents { path: PathBuf, source: Box<DependentsError> },
+    #[error("{}", self.explain())]
+    NotRecordedSnapshot(PathBuf),
     #[error("{} is write-protected or has other hard links", .0.display())]
     Protected(PathBuf),
-    #[error(
-        "{lun} ({}) reads from {}, which the merge must write. Remove that LUN until the snapshot is deleted, or \
-         detach it with `ctl lun detach`",
-        clone.display(), snapshot.display()
-    )]
+    #[error("{}", self.explain())]
     ServedClone { snapshot: PathBuf, clone: PathBuf, lun: String },
     #[error("{} is in use by another LUN or program, such as a clone", .0.display())]
     InUse(PathBuf),
@@ -257,16 +244,13 @@ pub enum VolumeError {
     NoSpaceToCopy(Shortage),
     #[error("VHD has only 512-byte blocks, and the LUN has {0}; choose .vhdx, .qcow2 or .raw")]
     VhdBlockSize(u32),
-    #[error("the extension of {} is not .vhdx, .vhd, .qcow2 or .raw, so give --format", .0.display())]
+    #[error("{}", self.explain())]
     NoFormat(PathBuf),
     #[error("{} cannot have the LUN's cache=none: {source}. Choose another format or directory, or remove that option", path.display())]
     NoDirectIo { path: PathBuf, source: io::Error },
-    #[error(
-        "it has the snapshot {0}, and the new file would have none. Delete its snapshots, or add --leave-snapshots to \
-         leave them with the original"
-    )]
+    #[error("{}", self.explain())]
     SnapshotsStay(String),
-    #[error("{cause}; the LUN is still served from {}", path.display())]
+    #[error("{}", self.explain())]
     StillServed { cause: Box<Self>, path: PathBuf },
     #[error("the copying was interrupted")]
     Interrupted,
@@ -276,7 +260,7 @@ pub enum VolumeError {
     OtherLun,
     #[error("{} no longer leads to the file that the LUN reads", .0.display())]
     StaleName(PathBuf),
-    #[error("{0}; use `ctl lun reopen` first")]
+    #[error("{}", self.explain())]
     Modified(io::Error),
     #[error("the OVA's disk refers to a file outside it")]
     OutsideOva,
@@ -300,14 +284,14 @@ pub enum VolumeError {
     /// The server could not end the claims on a LUN that was about to be reverted.
     #[error(transparent)]
     Claims(Box<dyn Error + Send + Sync>),
-    #[error("{0}; nothing was changed")]
+    #[error("{}", self.explain())]
     Unchanged(Box<Self>),
-    #[error("{0}; the LUN is still a clone")]
+    #[error("{}", self.explain())]
     StillClone(Box<Self>),
-    #[error("{0}; the LUN is unavailable until a reopen succeeds")]
+    #[error("{}", self.explain())]
     StillFailed(Box<Self>),
     /// The disk could not be opened again after a failed change.
-    #[error("{cause}; it is no longer served{}", reopening.as_ref().map(|error| format!(": {error}")).unwrap_or_default())]
+    #[error("{}", self.explain())]
     NotServed { cause: Box<Self>, reopening: Option<Box<Self>> },
     /// Adds the file's path to an error whose message lacks it.
     #[error("{}: {source}", path.display())]

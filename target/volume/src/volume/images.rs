@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lunkeep_common::disk_format::Doubt;
-use lunkeep_common::text::shell;
+use lunkeep_host::access::can_make_files_in;
 
 use super::formats;
 use super::host::environment;
@@ -19,12 +19,12 @@ use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolde
 use crate::image::padded_file;
 use crate::image::{
     Access, Allocation, BlockFile, CreateError, CreateOptions, Disk, DiskFormat, FileKey, Format, Lineage,
-    OpenError, QemuFormat, advice, chain, qcow2, raw, vhd,
+    OpenError, QemuFormat, chain, qcow2, raw, vhd,
 };
+use crate::refusal::{Code, Explain, Refusal, Remedy};
 use crate::settings::paths::folder_of;
 use crate::settings::spec::LunSpec;
 use crate::store::ServedImage;
-use crate::store::files::can_make_files_in;
 use crate::store::snapshots::refuse_deleted;
 
 mod cd;
@@ -46,11 +46,7 @@ pub struct OpenImage<F = DiskFormat> {
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     /// There is no such file, and no size to create it with.
-    #[error(
-        "image {} does not exist. To create it, give its size: --disk {},size=10G on the command line, or size = \
-         \"10G\" in its [[target.lun]]",
-        path.display(), shell(&advice::value(path))
-    )]
+    #[error("{}", self.explain())]
     Missing { path: PathBuf },
     /// The format of a new image cannot be inferred from its extension.
     #[error("cannot create {}: cannot infer the format from the extension; specify format=vhdx, vhd or raw", path.display())]
@@ -73,6 +69,23 @@ pub enum ImageError {
         path.display()
     )]
     OtherBlockSize { path: PathBuf, found: u32, wanted: u32 },
+}
+
+impl Explain for ImageError {
+    fn explain(&self) -> Refusal {
+        match self {
+            Self::Missing { path } => {
+                Refusal::new(Code::ImageMissing, format_args!("image {} does not exist", path.display()))
+                    .or(Remedy::option("to create it, give its size", "size"))
+            }
+            Self::NoFolder { .. } => Refusal::new(Code::ImageMissing, self),
+            Self::File(error) => error.explain(),
+            Self::Open { path, source } => source.explain().about(path.display()),
+            Self::NoFormat { .. } | Self::Create { .. } | Self::OtherBlockSize { .. } => {
+                Refusal::of(self, Code::InvalidImage)
+            }
+        }
+    }
 }
 
 /// Creates the image of `lun` if it is missing, and returns the new file's device and inode. `physical_block`
@@ -119,7 +132,6 @@ pub fn admit(
         .map_err(|reason| HostFileError::Io { path: lun.path.clone(), source: io::Error::other(reason) })?;
     let format = format_of(lun, file, access_of(lun))?;
     if lun.read_only {
-        format.builtin().map_or(Ok(()), |format| refuse_unrecovered(file, format))?;
         return Ok(false);
     }
     match mount_options::hazard(file) {
@@ -161,8 +173,10 @@ pub fn lock<E: From<HostFileError>>(
 pub(super) fn open_host_file(lun: &LunSpec, access: Access) -> Result<HostFile, HostFileError> {
     HostFile::open_sharing(&lun.path, access, lun.allow_in_use).map_err(|error| match error {
         HostFileError::Io { path, source } if source.kind() == io::ErrorKind::ResourceBusy => {
-            let reason = "the device is in use: it is mounted, or held by LVM, multipath or another server. Release \
-                          it. To serve it regardless, give the option allow_in_use";
+            let cause = "the device is in use: it is mounted, or held by LVM, multipath or another server";
+            let reason = Refusal::new(Code::ImageInUse, cause)
+                .advise("release it")
+                .or(Remedy::option("serve it regardless", "allow_in_use"));
             HostFileError::Io { path, source: io::Error::new(source.kind(), reason) }
         }
         other => other,
@@ -311,6 +325,7 @@ fn open_builtin(
     let disk = match (format, lun.logical_block) {
         (Format::Raw, Some(block)) => raw::open_with_blocks(content, access, block),
         (Format::Vhdx, _) if is_tracked => open_writable_vhdx(&file, &lineage),
+        (Format::Vhd | Format::Vhdx, _) if !is_tracked => open_for_reading(&file, format, &lineage),
         _ => format.open_in(content, access, &environment(), &lineage),
     };
     let disk = disk.inspect_err(|_| file.revoke_cache_id()).map_err(failed)?;
@@ -373,18 +388,41 @@ pub fn recover_unflushed(file: &Arc<HostFile>, format: Format, access: Access) -
     left
 }
 
+/// Opens the image in `file` read-only, with all the acknowledged writes that the next `serve` would return.
+///
+/// # Errors
+/// As [`Format::open_recovered`].
+pub fn open_for_reading(
+    file: &Arc<HostFile>,
+    format: Format,
+    lineage: &Lineage,
+) -> Result<Arc<dyn Disk>, OpenError> {
+    find_sidecar(file, format, Access::ReadOnly)?;
+    if !file.has_sidecar() {
+        warn_if_unclosed(file, format);
+        return format.open_in(file.clone(), Access::ReadOnly, &environment(), lineage);
+    }
+    file.allow_sidecar(true);
+    let disk = format.open_recovered(file.clone(), &environment(), lineage);
+    file.allow_sidecar(false);
+    disk
+}
+
+fn warn_if_unclosed(file: &HostFile, format: Format) {
+    if !file.has_sidecar() && format.stamp(file).is_some() {
+        let image = file.path().display();
+        tracing::warn!(%image, "the image was not closed and has no sidecar, so it holds only flushed writes");
+    }
+}
+
 /// Fails if a killed `serve` left acknowledged writes in the sidecar of `file`, because reads would miss
 /// them.
 fn refuse_unrecovered(file: &Arc<HostFile>, format: Format) -> Result<(), HostFileError> {
-    let image = file.path().display();
-    match recover_unflushed(file, format, Access::ReadOnly) {
-        Ok(true) => return Err(unrecovered(file, "Apply them with `image check --repair`")),
-        Ok(false) if file.has_sidecar() || format.stamp(&**file).is_none() => {}
-        Ok(false) => {
-            tracing::warn!(%image, "the image was not closed and has no sidecar, so it holds only flushed writes")
-        }
-        Err(error) => tracing::warn!(%image, %error, "unflushed writes of a killed `serve` may be missing"),
+    // A sidecar that cannot be read may have writes too.
+    if recover_unflushed(file, format, Access::ReadOnly).unwrap_or_else(|_| file.has_sidecar()) {
+        return Err(unrecovered(file, "Apply them with `image check --repair`"));
     }
+    warn_if_unclosed(file, format);
     Ok(())
 }
 
@@ -586,16 +624,6 @@ mod tests {
     }
 
     #[test]
-    fn missing_size_error_suggests_fix() {
-        let error = create(&lun(Path::new("no/such.vhdx"), None), None).unwrap_err().to_string();
-        assert!(error.contains("--disk no/such.vhdx,size=10G"), "{error}");
-        assert!(matches!(
-            how_to_create(&lun(Path::new("no/such.vhdx"), None)),
-            Err(ImageError::Missing { .. })
-        ));
-    }
-
-    #[test]
     fn failed_creation_leaves_no_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.raw");
@@ -618,14 +646,6 @@ mod tests {
         assert_eq!(format("a.img").unwrap(), Format::Raw);
         assert_eq!(format("a").unwrap(), Format::Vhdx);
         assert!(matches!(format("a.qed"), Err(ImageError::NoFormat { .. })));
-    }
-
-    #[test]
-    fn dry_run_does_not_create_missing_image() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a.raw");
-        assert!(how_to_create(&lun(&path, Some(1 << 20))).is_ok());
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicBool;
 use lunkeep_common::name::IscsiName;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::create::created::CreatedImage;
 use super::error::{CloseError, VolumeError};
 use super::images::ImageError;
 use super::rules::backing;
@@ -22,6 +23,7 @@ use crate::device::Properties;
 #[cfg(feature = "cli")]
 use crate::gateway::GatewayLun;
 use crate::image::{self, Disk as _, DiskFormat, Format};
+use crate::refusal::Refusal;
 use crate::server::config::{PortalGroups, Redirect, UnitConfig};
 use crate::settings::access::AccessRules;
 use crate::settings::io::Cache;
@@ -47,9 +49,19 @@ pub struct Prepared {
     pub notes: Vec<String>,
     /// The directories that may contain parents of differencing disks.
     pub parents: Arc<ParentFolders>,
+    /// The images that were missing.
+    pub(super) created: Vec<CreatedImage>,
 }
 
 impl Prepared {
+    /// Like [`Self::close`], for a start that has failed. Also removes the images that it has created.
+    #[must_use]
+    pub fn give_up(self) -> Vec<(PathBuf, CloseError)> {
+        let unclosed = self.close();
+        drop(self.targets);
+        self.created.iter().rev().for_each(CreatedImage::remove);
+        unclosed
+    }
     /// The state directory of the first LUN.
     #[must_use]
     pub fn first_state(&self) -> Option<&Path> {
@@ -340,7 +352,7 @@ impl PreparedLun {
         };
         let has_lost_extent = !self.disk.geometry().read_only && self.extents().iter().any(is_lost);
         let closed = self.disk.close();
-        if let Some(record) = self.unit.reservations.store.unflushed() {
+        if let Some(record) = self.unit.reservations.store.attachments() {
             record.close(closed.is_ok() && !self.disk.is_abandoned());
         }
         #[cfg(feature = "cli")]
@@ -367,6 +379,12 @@ impl PreparedLun {
             }
         }
         if has_lost_extent { Err(CloseError::Gone) } else { Ok(closed?) }
+    }
+
+    /// Those of its files that exist only while they are open, because they were deleted. Blocks.
+    pub fn deleted_files(&self, parents: &ParentFolders) -> Vec<PathBuf> {
+        let files = self.files(parents).into_iter().chain(self.extents());
+        files.filter(|file| file.is_deleted()).map(|file| file.path().to_owned()).collect()
     }
 
     /// Records the checksum of a VHD's parent. This writes to the image while I/O continues.
@@ -407,13 +425,13 @@ pub fn gateway_of(lun: &PreparedLun) -> Option<&GatewayLun> {
 pub struct FailedLun {
     pub path: PathBuf,
     pub read_only: bool,
-    pub reason: String,
+    pub refusal: Refusal,
 }
 
 impl FailedLun {
-    pub fn new(lun: &LunSettings, error: &impl ToString) -> Self {
+    pub fn new(lun: &LunSettings, refusal: Refusal) -> Self {
         let path = if is_rbd(&lun.path) { lun.path.clone() } else { absolute(&lun.path) };
-        Self { path, read_only: lun.read_only, reason: error.to_string() }
+        Self { path, read_only: lun.read_only, refusal }
     }
 }
 

@@ -21,9 +21,8 @@ use lunkeep_common::disk_format::Kind;
 
 pub use self::space::Space;
 use super::error::{VolumeError, at};
-use super::formats;
-use super::host::environment;
 use super::rules::backing::check_chain;
+use super::{formats, images};
 use crate::backend::file::stamps::Stamps;
 use crate::backend::file::{HostFile, ParentFolders};
 use crate::backend::nbd;
@@ -266,10 +265,12 @@ impl Request<'_> {
                 Ok(raw::open_with_blocks(padded_file::pad(file.clone()), Access::ReadOnly, self.raw_block)?)
             }
             DiskFormat::Builtin(Format::Qcow2) if qcow2::needs_qemu(&**file, lineage) => {
+                images::refuse_unrecovered_backing(file, Format::Qcow2, lineage)?;
                 through_qemu(QemuFormat::Qcow2)
             }
             DiskFormat::Builtin(format) => {
-                Ok(format.open_in(file.clone(), Access::ReadOnly, &environment(), lineage)?)
+                images::refuse_unrecovered_backing(file, format, lineage)?;
+                Ok(images::open_for_reading(file, format, lineage)?)
             }
             DiskFormat::Qemu(QemuFormat::Vmdk) => {
                 #[cfg(feature = "cli")]

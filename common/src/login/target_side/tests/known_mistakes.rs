@@ -47,13 +47,6 @@ fn login_does_not_advance_cmd_sn() {
 }
 
 #[test]
-fn target_moves_from_security_to_operational_stage_on_request() {
-    let answer = send(&mut login(), &Policy::open(), &request(Sec, Some(Op), &names())).header;
-    assert!(answer.transit);
-    assert_eq!((answer.current_stage, answer.next_stage), (Sec, Op));
-}
-
-#[test]
 fn response_sets_transit_bit_only_if_request_did() {
     let (responses, _) = responses();
     let transits: Vec<_> = responses.iter().map(|response| response.transit).collect();

@@ -89,7 +89,10 @@ mod tests {
     async fn dead_addresses_are_skipped() {
         let (_listener, _queued, silent) = silent();
         let good = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let closed = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
+        // A socket that is bound and does not listen refuses connections, and keeps others from its port.
+        let bound = tokio::net::TcpSocket::new_v4().unwrap();
+        bound.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let closed = bound.local_addr().unwrap();
         let address = good.local_addr().unwrap();
         let stream =
             timeout(std::time::Duration::from_secs(60), first_of(vec![closed, silent, address])).await;

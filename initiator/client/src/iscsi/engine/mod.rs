@@ -33,8 +33,7 @@ mod pending;
 pub mod retry;
 #[doc(hidden)]
 pub mod secret;
-#[doc(hidden)]
-pub mod stable_file;
+
 #[doc(hidden)]
 pub mod state;
 #[doc(hidden)]

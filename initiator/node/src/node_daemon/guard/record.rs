@@ -7,17 +7,14 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::time::Duration;
 
+use lunkeep_host::{Answer, boot};
 use serde::{Deserialize, Serialize};
 
 use super::launch::Launch;
 use crate::node_daemon::agent::Agent;
 use crate::node_daemon::error::FileError;
-
-static BOOT: LazyLock<String> =
-    LazyLock::new(|| procfs::sys::kernel::random::boot_id().unwrap_or_default().trim().to_owned());
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
@@ -47,12 +44,12 @@ pub(crate) struct Step {
 
 impl Record {
     pub(crate) fn this_boot() -> String {
-        BOOT.clone()
+        boot::current().unwrap_or_default().to_string()
     }
 
-    /// Whether the resource was started since the machine booted.
+    /// Whether the resource may have been started since the machine booted.
     pub(crate) fn is_current(&self) -> bool {
-        self.boot.as_ref() == Some(&BOOT)
+        self.boot.as_ref().is_some_and(|earlier| boot::has_rebooted_since(earlier) != Answer::Yes)
     }
 
     /// Writes the record, readable only by its owner, since the environment can hold passwords.
@@ -103,7 +100,8 @@ mod tests {
     use super::*;
 
     /// A stop record in the oldest file format. Newer daemons must still be able to read it.
-    const FIRST_FORMAT: &str = r#"{"resource":"address","after":["files"],"agent":"ocf","process":false,"boot":"b",
+    const FIRST_FORMAT: &str = r#"{"resource":"address","after":["files"],"agent":"ocf","process":false,
+        "boot":"00000000-0000-4000-8000-000000000001",
         "stop":{"launch":{"words":["agent","stop"],"environment":[["A","1"]],"user":"u","directory":"/"},"timeout":{"secs":20,"nanos":0}},
         "probe":null}"#;
 

@@ -25,7 +25,9 @@ fn startup_check_reports_problems_without_creating_files() {
         let (cluster, node) = cluster(address);
         check(&cluster, node, &state, elsewhere).err().map(|error| error.to_string()).unwrap_or_default()
     };
-    let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
+    // The port must stay free once it is released, so use an address that no other test process has.
+    let host = std::net::Ipv4Addr::from_bits(0x7f80_0000 + std::process::id());
+    let taken = UdpSocket::bind((host, 7410)).unwrap();
     let in_use = taken.local_addr().unwrap();
     let address = in_use.to_string();
     let (own, node) = cluster(&address);
@@ -87,4 +89,6 @@ fn unusable_state_directory_is_refused() {
         assert_eq!(run_check("192.0.2.1:7410", &state), "", "a remote node's directory was checked locally");
     };
     std::thread::scope(|scope| scope.spawn(as_nobody).join()).unwrap();
+    // The directory could not be removed otherwise.
+    std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o700)).unwrap();
 }

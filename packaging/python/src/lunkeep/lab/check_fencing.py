@@ -6,8 +6,9 @@ from .check_bench import AREA, Bench, Failed, Incomplete, gist, names
 from .check_evidence import CONFLICT, ILLEGAL_REQUEST, INVALID_OPCODE
 from .node import Node, Result
 
-# Seconds. A command that PREEMPT AND ABORT aborts may get no status (SAM-5 §5.6), and Linux would wait 30 for it.
-_COMMAND_TIMEOUT = 10
+# Seconds. A command that PREEMPT AND ABORT aborts may get no status (SAM-5 §5.6). When it times out, Linux resets
+# the LUN, and fence_scsi fails if it meets the unit attention. So the victim waits until the check resets the LUN.
+_COMMAND_TIMEOUT = 300
 
 
 def read_keys(bench: Bench) -> str:
@@ -91,6 +92,8 @@ def fence_scsi(bench: Bench) -> str:
     if fenced.code:
         raise Incomplete(f"fence_scsi removed the key of {victim.name}, and then failed: {gist(fenced.output)}.")
     mark()
+    # This makes Linux repeat the writes that got no status.
+    bench.run(victim, "Resetting the LUN", "sg_reset --device --no-escalate $DISK")
     # Answers from before the fence may still be on their way, so only the data and a new write are proof.
     bench.advance_load("after the fence", may_fail=True)
     bench.stop_load()

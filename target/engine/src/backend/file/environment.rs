@@ -3,6 +3,7 @@
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use lunkeep_host::boot;
 use uuid::{Builder, Uuid};
 
 use crate::image::Environment;
@@ -19,8 +20,11 @@ impl Environment for HostEnvironment {
     }
 
     fn boot_id(&self) -> Uuid {
-        let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        Uuid::parse_str(id.trim()).unwrap_or_default()
+        boot::current().unwrap_or_default()
+    }
+
+    fn is_this_boot(&self, id: Uuid) -> bool {
+        boot::ids().any(|known| known == id)
     }
 
     fn unix_time(&self) -> u64 {

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use lunkeep_host::boot;
 use rustix::fs::{major, minor};
 use rustix::io::Errno;
 
@@ -108,7 +109,8 @@ fn in_sysfs(device: &Path) -> io::Result<Option<Extent>> {
     let whole = match identify(file.as_ref())? {
         // The backing file is deleted or in another mount namespace. Identify the loop device by `diskseq`,
         // which changes with each attachment (Linux 5.15).
-        None => attribute("/proc/sys/kernel/random".as_ref(), "boot_id")?
+        None => boot::procfs_id()
+            .or_else(boot::current)
             .zip(number("diskseq")?)
             .map(|(boot, sequence)| Extent::whole(format!("loop-{boot}-{sequence}"), Some(file.into()))),
         whole => whole,

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lunkeep_common::disk_format::is_flat_extent;
+use lunkeep_host::replace::probe;
 use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
 use rustix::io::Errno;
 use uuid::Uuid;
@@ -20,7 +21,6 @@ use super::host_file::HostFile;
 use super::new_file::{ATTRIBUTE_LEN_MAX, folder_of, is_temporary};
 use crate::image::qemu::{extent_names, vdi_identifiers};
 use crate::image::{BlockFile, DiskFormat, Format, Link, OpenErrorKind, QemuFormat};
-use crate::store::replace::probe;
 
 /// Name prefix of the extended attributes on a parent image that list the directories of its children, one
 /// directory per attribute.

@@ -15,6 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use lunkeep_host::Answer;
+use lunkeep_host::file_system::Kind;
+use lunkeep_host::mounts::is_mount_root;
 use parking_lot::Mutex;
 use rustix::fs::{
     FallocateFlags, NFS_SUPER_MAGIC, OFlags, SeekFrom, fcntl_getfl, fcntl_setfl, fdatasync, fstatfs, seek,
@@ -30,10 +33,10 @@ use super::stamps::{self, Stamp};
 use super::{host_lock, lock_holder};
 use crate::image::block_file::DirectFile;
 use crate::image::{Access, BlockFile, Deallocation, Extent, FileKey, FileVersion, Storage};
+use crate::refusal::{Code, Explain, Refusal};
 use crate::store::claims::ImageId;
 use crate::store::files::followed::current_path;
 use crate::store::latest::Latest;
-use crate::store::replace::is_smb;
 use crate::store::stat::owner_note;
 
 pub(crate) mod baseline;
@@ -340,14 +343,16 @@ impl HostFile {
 
     /// Whether the file was deleted, or another file has its `path`. A move alone does not count. Blocks.
     pub(crate) fn is_displaced(&self, path: &Path) -> bool {
-        let is_unlinked = || {
-            self.file.metadata().is_ok_and(|found| found.nlink() == 0)
-                || current_path(&self.file).is_some_and(|path| is_silly_name(&path))
-        };
-        // SMB has no meaningful link count, so look for the new path first.
-        self.device.is_none()
-            && !self.is_at(path)
-            && (path.exists() || self.current_path().is_none() && is_unlinked())
+        self.device.is_none() && !self.is_at(path) && (path.exists() || self.is_deleted())
+    }
+
+    /// Whether the file has no name any more. Blocks.
+    #[doc(hidden)]
+    pub fn is_deleted(&self) -> bool {
+        let is_unlinked = self.file.metadata().is_ok_and(|found| found.nlink() == 0)
+            || current_path(&self.file).is_some_and(|path| is_silly_name(&path));
+        // SMB has no meaningful link count, so look for the new path too.
+        self.device.is_none() && is_unlinked && self.current_path().is_none()
     }
 
     /// The length now. For a block device, [`BlockFile::len`] gives the length that is in use. Blocks.
@@ -400,7 +405,7 @@ impl HostFile {
     /// through a descriptor of its own.
     pub(crate) fn check_lock_inheritance(&self) -> io::Result<()> {
         // Reject SMB, whose mandatory locks would block the child's I/O through its own descriptor.
-        if lock_holder::is_locked(&self.file) && !is_smb(fstatfs(&self.file)) {
+        if lock_holder::is_locked(&self.file) && Kind::of(&self.file) != Kind::Smb {
             return Ok(());
         }
         Err(io::Error::other("QEMU cannot write it safely on SMB or on a file system without locks"))
@@ -506,7 +511,7 @@ impl HostFile {
     #[doc(hidden)]
     pub fn sync_modified(&self) -> io::Result<()> {
         // An SMB server updates the time some seconds after a write, unless the client has set it.
-        if is_smb(fstatfs(&self.file)) {
+        if Kind::of(&self.file) == Kind::Smb {
             drop(self.file.set_modified(self.file.metadata()?.modified()?));
         }
         self.file.sync_all()
@@ -621,6 +626,10 @@ impl BlockFile for HostFile {
     fn companion(&self, create: bool) -> io::Result<Option<Arc<dyn BlockFile>>> {
         if !self.allows_sidecar.load(Ordering::Relaxed) {
             return Ok(None);
+        }
+        // It would be in a container's own layer, which neither the host nor the next container sees.
+        if create && is_mount_root(&self.path) == Answer::Yes {
+            return Err(io::Error::other("the image is mounted without its directory"));
         }
         let path = match self.sidecar_path() {
             // If the path cannot be determined, no sidecar can have been created.
@@ -746,6 +755,21 @@ impl BlockFile for HostFile {
             return Err(stamps::modified(&self.path));
         }
         self.data_in(offset..len)
+    }
+}
+
+impl Explain for HostFileError {
+    fn explain(&self) -> Refusal {
+        match self {
+            Self::Io { path, source } => {
+                let mut refusal = Refusal::of(source, Code::Storage).about(path.display());
+                refusal.cause.push_str(&owner_note(path, source));
+                refusal
+            }
+            Self::InUse { .. } => Refusal::new(Code::ImageInUse, self),
+            Self::Replaced { .. } => Refusal::new(Code::Changed, self),
+            Self::NotABlockFile { .. } => Refusal::new(Code::InvalidImage, self),
+        }
     }
 }
 

@@ -18,14 +18,15 @@ use std::io;
 use std::path::Path;
 
 use libc::off_t;
+use lunkeep_host::file_system::Kind;
+use lunkeep_host::replace::probe;
 use nix::fcntl::{FcntlArg, fcntl};
-use rustix::fs::{FlockOperation, flock, fstatfs, statfs};
+use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{FlockOffsetType, FlockType};
 
 use super::extent::{self, Extent};
 use crate::image::Access;
-use crate::store::replace::{is_smb, probe};
 
 /// Offset of QEMU's lock bytes for the permissions in use.
 const USED: off_t = 100;
@@ -62,7 +63,7 @@ const READER_DATA: Bytes = (FlockType::ReadLock, 512, 0);
 /// descriptors then share one handle, and closing either drops this process's locks for both. To prevent
 /// that, the file is first opened with different flags.
 pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<File> {
-    let _newest = is_smb(statfs(path)).then(|| probe(path));
+    let _newest = (Kind::at(path) == Kind::Smb).then(|| probe(path));
     options.open(path)
 }
 
@@ -74,7 +75,7 @@ pub(super) fn take(file: &File, access: Access) -> Result<bool, Errno> {
         Access::ReadOnly => (FlockOperation::NonBlockingLockShared, READER),
         Access::ReadWrite => (FlockOperation::NonBlockingLockExclusive, WRITER),
     };
-    let smb = is_smb(fstatfs(file));
+    let smb = Kind::of(file) == Kind::Smb;
     if smb {
         // Release any previous lock first, because an SMB server can neither convert nor split a lock. This
         // call releases the lock only on the server; the local kernel keeps it.
@@ -110,7 +111,7 @@ impl BackingLock {
     pub(super) fn take(device: &Path, access: Access) -> io::Result<Option<Self>> {
         let Some(Extent { file: Some(path), bytes, .. }) = extent::identify(device)? else { return Ok(None) };
         // Do not lock on SMB, whose mandatory locks would make the loop device's own I/O fail.
-        if is_smb(statfs(&path)) {
+        if Kind::at(&path) == Kind::Smb {
             return Ok(None);
         }
         let writes = access == Access::ReadWrite;
@@ -138,7 +139,7 @@ pub(super) fn release(file: &File) {
     // Errors are ignored, since the file is about to be closed. On SMB, unlock only with `flock`, which
     // removes just this process's locks. A byte-range unlock would also remove the locks of other processes
     // that share the SMB handle.
-    if !is_smb(fstatfs(file)) {
+    if Kind::of(file) != Kind::Smb {
         let _ = lock(file, (FlockType::Unlocked, 0, 0));
     }
     let _ = flock(file, FlockOperation::Unlock);

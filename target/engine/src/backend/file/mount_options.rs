@@ -1,10 +1,8 @@
 //! Options of network file systems that weaken flushes or locks.
 
-use std::fs::{self, File};
-use std::os::fd::AsRawFd;
-
-use procfs::process::{MountInfo, Process};
-use rustix::fs::{NFS_SUPER_MAGIC, fstatfs};
+use lunkeep_host::file_system::Kind;
+use lunkeep_host::mounts;
+use procfs::process::MountInfo;
 
 use super::HostFile;
 
@@ -21,19 +19,10 @@ pub enum Hazard {
 /// or cannot be found.
 pub fn hazard(file: &HostFile) -> Option<Hazard> {
     let file = file.descriptor().upgrade()?;
-    // Check only NFS and SMB. The two literals are the CIFS and SMB2 magic numbers from statfs(2).
-    let kind = i128::from(fstatfs(&*file).ok()?.f_type) & 0xffff_ffff;
-    if ![NFS_SUPER_MAGIC.into(), 0xff53_4d42, 0xfe53_4d42].contains(&kind) {
+    if !matches!(Kind::of(&*file), Kind::Nfs | Kind::Smb) {
         return None;
     }
-    hazard_of(&mount_of(&file)?)
-}
-
-/// Finds the mount through fdinfo, which has had its ID since Linux 3.15. statx(2) has it only since 5.8.
-fn mount_of(file: &File) -> Option<MountInfo> {
-    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
-    let id: i32 = info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim().parse().ok()?;
-    Process::myself().ok()?.mountinfo().ok()?.into_iter().find(|mount| mount.mnt_id == id)
+    hazard_of(&mounts::entry_of(&file)?)
 }
 
 fn hazard_of(MountInfo { super_options: options, .. }: &MountInfo) -> Option<Hazard> {
@@ -47,12 +36,6 @@ fn hazard_of(MountInfo { super_options: options, .. }: &MountInfo) -> Option<Haz
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn mount_of_an_open_file_is_found() {
-        let mount = mount_of(&File::open("/proc/self/status").unwrap()).unwrap();
-        assert_eq!((&*mount.fs_type, mount.mount_point.to_str()), ("proc", Some("/proc")));
-    }
 
     #[test]
     fn unsafe_nfs_and_smb_mount_options_are_detected() {

@@ -10,6 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use lunkeep_host::file_system::Kind;
+pub use lunkeep_host::replace::folder_of;
+use lunkeep_host::replace::{Replacement, file_at, leads_to, rename_new};
+use lunkeep_host::replaced;
 use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
 use rustix::io::Errno;
@@ -17,7 +21,6 @@ use tempfile::TempPath;
 
 use super::host_file::{HostFile, HostFileError, mark};
 use crate::image::{Access, BlockFile, FileKey};
-use crate::store::replace::{Replacement, file_at, is_smb, leads_to, rename_new};
 
 /// Prefix of temporary file names.
 const PREFIX: &str = ".lunkeep-new-";
@@ -142,7 +145,8 @@ impl NewFile {
         self.file.sync_data().map_err(failed)?;
         rename_new(&self.temporary, &path).map_err(failed)?;
         self.temporary.disable_cleanup(true);
-        HostFile::sync_folder_of(&path).map_err(failed)
+        // A retry would take a file that stays for someone else's.
+        HostFile::sync_folder_of(&path).inspect_err(|_| drop(std::fs::remove_file(&path))).map_err(failed)
     }
 
     /// Syncs the new file and renames it over the old file. `self` must outlive the call to [`replace`],
@@ -173,6 +177,9 @@ impl Swap {
 
     /// Renames the file at `from` over the old file.
     pub fn install(&mut self, from: &Path) -> io::Result<()> {
+        if let Ok(old) = File::open(&self.path) {
+            replaced::pass_on(&old, &File::open(from)?)?;
+        }
         self.back_up()?;
         self.replacement.install(from)?;
         HostFile::sync_folder_of(&self.path)?;
@@ -262,19 +269,13 @@ pub fn is_temporary(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
 }
 
-/// The directory that contains `path`.
-#[must_use]
-pub fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
 /// Whether `from` can be renamed to `to`, which is impossible across file systems or mounts. It probes with a
 /// temporary hard link, which has the same limits (link(2), rename(2)).
 #[must_use]
 pub fn can_be_renamed(from: &Path, to: &Path) -> bool {
     // On SMB, compare device numbers instead, because unlinking a hard link to an open file is unsafe there.
     // Each SMB mount has its own device number.
-    if is_smb(rustix::fs::statfs(from)) {
+    if Kind::at(from) == Kind::Smb {
         let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
         return device(from) == device(to);
     }

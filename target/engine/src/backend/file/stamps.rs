@@ -10,12 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Weak;
 use std::time::{Duration, SystemTime};
 
-use rustix::fs::fstatfs;
+use lunkeep_host::file_system::Kind;
 
 use super::host_file::HostFile;
 use super::host_file::device::WriteCounter;
 use crate::backend::buffer::Buffer;
-use crate::store::replace::is_smb;
 
 /// An SMB server may set the time of earlier writes when their handle is closed, which the client defers.
 const SMB_TIME_DELAY: Duration = Duration::from_secs(30);
@@ -82,7 +81,7 @@ impl Stamp {
                 counter.is_unchanged()?
             }
             None if now == self.modified => true,
-            None => is_smb(fstatfs(file)) && (is_close(self.modified) || is_close(self.taken)),
+            None => Kind::of(file) == Kind::Smb && (is_close(self.modified) || is_close(self.taken)),
         };
         Ok(is_unwritten && self.has_same_headers(file)?)
     }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::HostFile;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Extent, Geometry, Storage, VhdLayer};
-use crate::store::unflushed::WriteCache;
+use crate::store::write_cache::WriteCache;
 
 #[derive(Debug)]
 #[doc(hidden)]

@@ -370,7 +370,7 @@ impl Connection {
         self.fail_new_jobs(&reason);
         others.into_iter().for_each(|job| job.fail(&reason));
         while !writes.is_empty()
-            && let Err(advice) = self.server.finish(writes.len().cast_signed(), timeout.is_some())
+            && let Err(advice) = self.server.finish(writes.len().cast_signed())
         {
             let mut state = self.state.lock();
             if state.is_aborted {

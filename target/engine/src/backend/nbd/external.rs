@@ -2,15 +2,17 @@
 
 use std::io;
 use std::num::NonZeroU128;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use lunkeep_host::peer::Process;
+use lunkeep_host::{Answer, instance};
+
 use super::url::NbdUrl;
 use super::{CONNECT_TIMEOUT, PROBE_INTERVAL, Server, WRITE_PAUSE, peer};
 use crate::store::nbd_writes::{self, WriteRecord};
-use crate::store::unflushed::WriteCache;
+use crate::store::write_cache::WriteCache;
 
 pub(super) struct External {
     url: NbdUrl,
@@ -31,7 +33,8 @@ fn advice(record: &Path) -> String {
 /// overwrite newer data. Blocks.
 pub(super) fn await_previous(url: &NbdUrl, record: &Path) -> io::Result<()> {
     let until = Instant::now() + CONNECT_TIMEOUT;
-    while nbd_writes::unanswered(record, &peer::boot())?.is_some_and(|it| !peer::has_finished(url, &it, true))
+    while let Some(previous) = nbd_writes::unanswered(record)?
+        && peer::has_finished(url, &previous) != Answer::Yes
     {
         if Instant::now() > until {
             let cause =
@@ -44,13 +47,15 @@ pub(super) fn await_previous(url: &NbdUrl, record: &Path) -> io::Result<()> {
 }
 
 impl External {
-    /// A server that restarts creates its Unix socket again. Over TCP, nothing shows a restart.
-    pub(super) fn new(url: &NbdUrl, cache_id: Option<NonZeroU128>, record: Option<WriteRecord>) -> Self {
-        let write_cache = url.socket().and_then(|socket| socket.metadata().ok()).map(|socket| WriteCache {
-            id: format!("{}/{}.{}.{}", peer::boot(), socket.ino(), socket.mtime(), socket.mtime_nsec()),
-            qemu: None,
-            has_lost_writes: false,
-        });
+    /// `process` is the server, if it is known. Otherwise nothing shows whether it has restarted.
+    pub(super) fn new(
+        url: &NbdUrl,
+        process: Option<&Process>,
+        cache_id: Option<NonZeroU128>,
+        record: Option<WriteRecord>,
+    ) -> Self {
+        let id = process.and_then(instance::of_process);
+        let write_cache = id.map(|id| WriteCache { id, qemu: None, has_lost_writes: false });
         Self { url: url.clone(), cache_id, write_cache, record, is_dropped: AtomicBool::new(false) }
     }
 
@@ -87,10 +92,10 @@ impl Server for External {
         Ok(())
     }
 
-    fn finish(&self, writes: isize, has_timed_out: bool) -> Result<(), String> {
+    fn finish(&self, writes: isize) -> Result<(), String> {
         let Some(WriteRecord { path, peer, .. }) = &self.record else { return Ok(()) };
         let is_deleted = path.try_exists().is_ok_and(|it| !it) && path.parent().is_some_and(Path::exists);
-        if !is_deleted && !peer::has_finished(&self.url, peer, has_timed_out) {
+        if !is_deleted && peer::has_finished(&self.url, peer) != Answer::Yes {
             return Err(advice(path));
         }
         drop(self.count(-writes, Duration::ZERO));

@@ -14,6 +14,7 @@ mod reply;
 mod url;
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::num::NonZeroU128;
 use std::path::Path;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ use super::request::{Completer, Request};
 use crate::image::qemu::AllocatedClusters;
 use crate::image::{Access, BlockStatus, Disk, DiskError, Environment as _, Geometry};
 use crate::store::nbd_writes::WriteRecord;
-use crate::store::unflushed::WriteCache;
+use crate::store::write_cache::WriteCache;
 
 /// Limits the connection attempt, and each step of the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -105,7 +106,7 @@ pub(super) trait Server: Send + Sync {
 
     /// Succeeds if the server can no longer perform the `writes` that it has left unanswered, and otherwise says
     /// what the operator can do. Called after [`Self::wait`], until it succeeds. May block.
-    fn finish(&self, _writes: isize, _has_timed_out: bool) -> Result<(), String> {
+    fn finish(&self, _writes: isize) -> Result<(), String> {
         Ok(())
     }
 }
@@ -142,19 +143,21 @@ impl NbdBackend {
         // Retry after a connection reset: a server that allows only one client may not have noticed yet that
         // its previous client has disconnected.
         let mut retries = 0..RETRIES;
-        let (socket, export) = loop {
+        let (socket, process, export) = loop {
             let socket = Self::reach(url)?;
-            match Self::negotiate(&socket, &url.export, CONNECT_TIMEOUT) {
+            let greeted = await_greeting(&socket);
+            let process = greeted.as_ref().ok().and_then(|()| peer::server_of(url, &socket));
+            match greeted.and_then(|()| Self::negotiate(&socket, &url.export, CONNECT_TIMEOUT)) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset && retries.next().is_some() => {
                     std::thread::sleep(RETRY_INTERVAL);
                 }
-                export => break (socket, export?),
+                export => break (socket, process, export?),
             }
         };
         let cache_id = HostEnvironment.random_guid().ok().and_then(|id| NonZeroU128::new(id.as_u128()));
-        let begin = || WriteRecord::begin(record, peer::observe(url, &socket, &before)?);
+        let begin = || WriteRecord::begin(record, peer::observe(url, &socket, process.is_some(), &before)?);
         let record = (options.access == Access::ReadWrite).then(begin).transpose()?;
-        let server = Box::new(External::new(url, cache_id, record));
+        let server = Box::new(External::new(url, process.as_ref(), cache_id, record));
         Self::start(socket, export, options, server, Files::default(), AllocatedClusters::default())
     }
 
@@ -168,16 +171,8 @@ impl NbdBackend {
         let limit =
             |timeout| socket.set_read_timeout(timeout).and_then(|()| socket.set_write_timeout(timeout));
         limit(Some(timeout))?;
-        let export = handshake::negotiate(&mut socket, name).map_err(|error| match error.kind() {
-            io::ErrorKind::WouldBlock => io::Error::other(format!(
-                "the server has not answered within {} seconds; it may be busy with another client",
-                timeout.as_secs()
-            )),
-            io::ErrorKind::UnexpectedEof => {
-                io::Error::new(io::ErrorKind::ConnectionReset, "the server has closed the connection")
-            }
-            _ => error,
-        })?;
+        let export =
+            handshake::negotiate(&mut socket, name).map_err(|error| explain_handshake(error, timeout))?;
         socket.set_read_timeout(None).and_then(|()| socket.set_write_timeout(None)).map(|()| export)
     }
 
@@ -267,6 +262,26 @@ impl NbdBackend {
             return Request::ready(Ok(()));
         }
         self.submit(offset, len, |done| action(Done::Complete(done)))
+    }
+}
+
+/// Waits until the server has sent its first byte, and leaves that unread.
+fn await_greeting(socket: &Socket) -> io::Result<()> {
+    socket.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+    let peeked = socket.peek(&mut [MaybeUninit::uninit()]);
+    peeked.map(drop).map_err(|error| explain_handshake(error, CONNECT_TIMEOUT))
+}
+
+fn explain_handshake(error: io::Error, timeout: Duration) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::WouldBlock => io::Error::other(format!(
+            "the server has not answered within {} seconds; it may be busy with another client",
+            timeout.as_secs()
+        )),
+        io::ErrorKind::UnexpectedEof => {
+            io::Error::new(io::ErrorKind::ConnectionReset, "the server has closed the connection")
+        }
+        _ => error,
     }
 }
 

@@ -4,24 +4,32 @@
 //! writes"). Neither the end of the connection nor a new client proves anything: nbdkit and `qemu-nbd` shut the
 //! connection down at once, and `qemu-nbd --persistent` then admits its next client. But both close their end of
 //! it, and their listening socket, only after its last request.
+//!
+//! That holds only for these programs. A forwarder such as `ssh -L` closes its end while the server behind it
+//! goes on, so any other process counts as a server on another host.
 
 use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
+use lunkeep_host::peer::{self, Process};
+use lunkeep_host::{Answer, boot};
 use socket2::Socket;
 
 use super::url::NbdUrl;
 use super::{CONNECT_TIMEOUT, handshake};
-use crate::backend::file::HostEnvironment;
-use crate::image::Environment as _;
 use crate::store::nbd_writes::Peer;
 
 /// How long a server has to reject a second client. `qemu-nbd` leaves it waiting instead.
 const REJECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) fn boot() -> String {
-    HostEnvironment.boot_id().to_string()
+/// The state of a listening socket in `/proc/net/tcp`, after its empty remote address.
+const LISTENING: &str = ":0000 0A ";
+
+/// Whether `process` is nbdkit, or one of QEMU's programs, which share their NBD server.
+fn is_known_server(process: &Process) -> bool {
+    process.name == "nbdkit" || process.name.starts_with("qemu-")
 }
 
 fn namespace() -> u64 {
@@ -40,23 +48,43 @@ pub(super) fn sockets(url: &NbdUrl, is_selected: &dyn Fn(&str) -> bool) -> io::R
     Ok(String::from_utf8_lossy(&table).lines().filter(|line| is_selected(line)).filter_map(inode).collect())
 }
 
-/// Describes the server behind `socket`, after the handshake. The Unix sockets `before` are older than `socket`.
-pub(super) fn observe(url: &NbdUrl, socket: &Socket, before: &[u64]) -> io::Result<Peer> {
-    let (own, server) = (socket.local_addr()?.as_socket(), socket.peer_addr()?);
-    let tcp = own.zip(server.as_socket());
-    let is_local = tcp.is_none_or(|(own, server)| server.ip().is_loopback() || server.ip() == own.ip());
+/// The process that serves `socket`, if it is a known server on this host. The server's greeting must be
+/// waiting to be read.
+pub(super) fn server_of(url: &NbdUrl, socket: &Socket) -> Option<Process> {
+    let Some((own, server)) = socket.local_addr().ok()?.as_socket().zip(socket.peer_addr().ok()?.as_socket())
+    else {
+        return peer::sender(socket).filter(is_known_server);
+    };
+    if !server.ip().is_loopback() && server.ip() != own.ip() {
+        return None;
+    }
+    let accepted = sockets(url, &|line| is_connection(line, server, own)).unwrap_or_default();
+    peer::holder(*accepted.first()?, is_known_server)
+}
+
+/// Whether `line` of `/proc/net/tcp` has the ports of a connection from `local` to `remote`.
+fn is_connection(line: &str, local: SocketAddr, remote: SocketAddr) -> bool {
+    let ports = line.split_whitespace().skip(1).take(2).map(|address| address.rsplit(':').next());
+    ports.map(|port| u16::from_str_radix(port?, 16).ok()).eq([Some(local.port()), Some(remote.port())])
+}
+
+/// Describes the server behind `socket`, after the handshake. It `is_local` if [`server_of`] has found it. The
+/// Unix sockets `before` are older than `socket`.
+pub(super) fn observe(url: &NbdUrl, socket: &Socket, is_local: bool, before: &[u64]) -> io::Result<Peer> {
+    let server = socket.peer_addr()?;
     // The server's end of a Unix connection has the listener's path. That of a TCP connection leaves the table
-    // when it is reset, so the listener (state 0A) stands in for it.
+    // when it is reset, so the listener stands in for it.
     let path = server.as_pathname().map(|path| format!(" {}", path.display()));
-    let port = tcp.filter(|_| is_local).map(|(_, server)| format!(":{:04X} ", server.port()));
+    let port = server.as_socket().map(|server| format!(":{:04X} ", server.port()));
     let is_server = |line: &str| {
         path.as_ref().is_some_and(|path| line.ends_with(path))
-            || port.as_ref().is_some_and(|port| line.contains(port) && line.contains(":0000 0A "))
+            || port.as_ref().is_some_and(|port| line.contains(port) && line.contains(LISTENING))
     };
-    let mut sockets = sockets(url, &is_server).unwrap_or_default();
+    let mut sockets = if is_local { sockets(url, &is_server).unwrap_or_default() } else { Vec::new() };
     sockets.retain(|inode| !before.contains(inode));
     let is_exclusive = probe(url, REJECTION_TIMEOUT).is_err_and(|error| is_rejection(&error));
-    Ok(Peer { boot: boot(), namespace: namespace(), sockets, is_local, is_exclusive })
+    let boot = boot::current().unwrap_or_default().to_string();
+    Ok(Peer { boot, namespace: namespace(), sockets, is_local, is_exclusive })
 }
 
 /// Succeeds if the server accepts another client.
@@ -70,28 +98,35 @@ fn is_rejection(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset)
 }
 
-/// Whether the server has finished with the connection that `peer` describes. If `may_be_cut_off`, a refused
-/// connection does not show that it has exited, because a firewall may be refusing. Blocks.
-pub(super) fn has_finished(url: &NbdUrl, peer: &Peer, may_be_cut_off: bool) -> bool {
-    // A server that exits resets the clients in its backlog. Ask again before it is restarted.
-    let probe = || probe(url, CONNECT_TIMEOUT);
-    let is_absent = match probe().or_else(|error| if is_rejection(&error) { probe() } else { Err(error) }) {
-        // nbdkit's limit filter counts a client until its last request has completed.
-        Ok(()) if peer.is_exclusive => return true,
-        Err(error) if peer.is_exclusive && is_rejection(&error) => return false,
-        probed => {
-            probed.is_err_and(|it| matches!(it.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound))
+/// Whether the server has finished with the connection that `peer` describes. Blocks.
+pub(super) fn has_finished(url: &NbdUrl, peer: &Peer) -> Answer {
+    if peer.is_exclusive {
+        // A server that exits resets the clients in its backlog, so one rejection proves nothing.
+        let mut probed = probe(url, CONNECT_TIMEOUT);
+        if probed.as_ref().is_err_and(is_rejection) {
+            probed = probe(url, CONNECT_TIMEOUT);
         }
-    };
-    if peer.boot != boot() {
-        return peer.is_local;
+        match probed {
+            // nbdkit's limit filter counts a client until its last request has completed.
+            Ok(()) => return Answer::Yes,
+            Err(error) if is_rejection(&error) => return Answer::No,
+            // A firewall or a forwarder may refuse the connection while the server goes on.
+            Err(_) => {}
+        }
     }
-    if peer.sockets.is_empty() || peer.namespace != namespace() {
-        return is_absent && !may_be_cut_off;
+    match boot::has_rebooted_since(&peer.boot) {
+        Answer::Yes if peer.is_local => return Answer::Yes,
+        Answer::No if !peer.sockets.is_empty() && peer.namespace == namespace() => {}
+        _ => return Answer::Unknown,
     }
     // Read twice, because a table that changes while it is read may omit a line.
-    let is_closed = |open: Vec<u64>| !peer.sockets.iter().any(|inode| open.contains(inode));
-    (0..2).all(|_| sockets(url, &|_| true).is_ok_and(is_closed))
+    for _ in 0..2 {
+        let Ok(open) = sockets(url, &|_| true) else { return Answer::Unknown };
+        if peer.sockets.iter().any(|inode| open.contains(inode)) {
+            return Answer::No;
+        }
+    }
+    Answer::Yes
 }
 
 #[cfg(test)]
@@ -102,14 +137,22 @@ mod tests {
     fn reboot_ends_only_a_local_server_and_another_namespace_shows_nothing() {
         let folder = tempfile::tempdir().unwrap();
         let url = NbdUrl::parse("nbd+unix:///?socket=absent", folder.path()).unwrap();
-        let closed =
-            Peer { boot: boot(), namespace: namespace(), sockets: vec![u64::MAX], ..Peer::default() };
-        let peers = [
-            Peer { boot: "earlier".into(), is_local: true, ..closed.clone() },
-            Peer { boot: "earlier".into(), ..closed.clone() },
-            Peer { namespace: 1, ..closed.clone() },
-            closed,
-        ];
-        assert_eq!(peers.map(|peer| has_finished(&url, &peer, true)), [true, false, false, true]);
+        let boot = boot::current().unwrap();
+        let earlier = uuid::Uuid::from_u128(boot.as_u128() ^ 1).to_string();
+        let closed = Peer {
+            boot: boot.to_string(),
+            namespace: namespace(),
+            sockets: vec![u64::MAX],
+            ..Peer::default()
+        };
+        for (peer, expected) in [
+            (Peer { boot: earlier.clone(), is_local: true, ..closed.clone() }, Answer::Yes),
+            (Peer { boot: earlier, ..closed.clone() }, Answer::Unknown),
+            (Peer { namespace: 1, ..closed.clone() }, Answer::Unknown),
+            (Peer { sockets: Vec::new(), ..closed.clone() }, Answer::Unknown),
+            (closed, Answer::Yes),
+        ] {
+            assert_eq!(has_finished(&url, &peer), expected);
+        }
     }
 }

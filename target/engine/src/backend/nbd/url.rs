@@ -128,6 +128,8 @@ pub(crate) fn connect_unix(path: &Path, timeout: Duration) -> io::Result<Socket>
     // With the default buffer of about 200 KiB, a long write must wait for the server many times. The kernel
     // caps the size at `wmem_max` (socket(7)).
     socket.set_send_buffer_size(SEND_BUFFER_LEN)?;
+    // For `peer::server_of`.
+    socket.set_passcred(true)?;
     // The write timeout also limits how long `connect` blocks while the server's listen backlog is full.
     socket.set_write_timeout(Some(timeout))?;
     socket.connect(&SockAddr::unix(path)?).map(|()| socket)

@@ -30,7 +30,7 @@ use super::file::HostFile;
 use super::nbd::{CachedImage, Files, NbdBackend, Options, Server, connect_unix};
 use crate::image::{Access, BlockFile as _, Disk, OpenError, OpenErrorKind, QemuFormat};
 use crate::store::runtime;
-use crate::store::unflushed::WriteCache;
+use crate::store::write_cache::WriteCache;
 
 /// Time allowed for QEMU to start. It is long because QEMU reads all tables of a dirty qcow2 image to rebuild
 /// the reference counts.

@@ -4,8 +4,9 @@ use lunkeep_common::claim_format::ClaimRecord;
 use lunkeep_common::name::IscsiName;
 
 use super::{ChangeError, ServerHandle};
-use crate::device::ChangeRefusal;
+
 use crate::lun::claims::renew_content;
+use crate::refusal::{Code, Refusal, Remedy};
 
 impl ServerHandle {
     /// The record of a cluster node's whole-disk claim on the LUN with this NAA designator, if the LUN's
@@ -27,11 +28,9 @@ impl ServerHandle {
     ) -> Result<(), ChangeError> {
         let unit = self.unit(target, number)?;
         if !force {
-            self.writers(target, number, &unit).run()?;
+            self.refuse_writers_of(target, number, &unit)?;
         }
-        let device = unit.lock();
-        let allowed =
-            if device.is_reserved() && !force { Err(ChangeRefusal::Reserved) } else { device.may_leave() };
+        let allowed = unit.lock().may_replace_content(force);
         allowed.map_err(|refusal| ChangeError::Unit { target: target.clone(), number, refusal })
     }
 
@@ -45,7 +44,7 @@ impl ServerHandle {
     /// Refuses a resize while connected cluster nodes may be keeping claim metadata in the LUN's last MiB,
     /// because the resize would change that region's offset.
     #[doc(hidden)]
-    pub fn check_resize(&self, target: &IscsiName, number: u16, size: u64) -> Result<(), String> {
+    pub fn check_resize(&self, target: &IscsiName, number: u16, size: u64) -> Result<(), Refusal> {
         let Ok(unit) = self.unit(target, number) else {
             return Ok(());
         };
@@ -53,8 +52,11 @@ impl ServerHandle {
         if size == device.config().medium.size || !device.is_last_mib_in_use() {
             return Ok(());
         }
-        Err("its claim keeps metadata in the last MiB, which a new size would move while nodes are connected. \
-             Switch to a whole-disk claim with `lunkeep-initiator claim URL --migrate`, or disconnect all initiators first"
-            .into())
+        let cause =
+            "its claim keeps metadata in the last MiB, which a new size would move while nodes are connected";
+        let migrate = ["lunkeep-initiator", "claim", "URL", "--migrate"];
+        Err(Refusal::new(Code::Reserved, cause)
+            .or(Remedy::command("switch to a whole-disk claim", &migrate))
+            .advise("disconnect all initiators first"))
     }
 }

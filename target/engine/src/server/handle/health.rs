@@ -8,9 +8,9 @@ use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Asc;
 
 use super::ServerHandle;
+use crate::lun::attachments;
 use crate::lun::health::Health;
 use crate::lun::reports::Reports;
-use crate::lun::unflushed;
 use crate::lun::unit::Unit;
 
 impl ServerHandle {
@@ -64,15 +64,17 @@ impl ServerHandle {
     /// The initiators whose I/O fails because their writes were lost.
     #[doc(hidden)]
     pub fn lost_writers(&self, target: &IscsiName, number: u16) -> BTreeSet<IscsiName> {
-        self.unit_at(target, number).map(|unit| unit.lock().lost_writers().clone()).unwrap_or_default()
+        self.unit_at(target, number).map(|unit| unit.lock().attachments().record().stale).unwrap_or_default()
     }
 
     /// Lets `initiators` use the LUN again although their writes were lost.
     #[doc(hidden)]
     pub async fn clear_lost_writes(&self, target: &IscsiName, number: u16, initiators: &BTreeSet<IscsiName>) {
         let Some(unit) = self.unit_at(target, number) else { return };
-        initiators.iter().for_each(|initiator| unit.lock().clear_lost_writes(initiator));
-        unflushed::save_in_time(&unit).await;
+        for initiator in initiators {
+            unit.change_attachments(|attachments| attachments.clear_stale(initiator));
+        }
+        attachments::save_in_time(&unit).await;
     }
 
     /// Records that the LUN's previous disk could not be flushed, or with `is_content_lost` that its flushed
@@ -80,8 +82,13 @@ impl ServerHandle {
     #[doc(hidden)]
     pub fn lose_writes(&self, target: &IscsiName, number: u16, is_content_lost: bool) {
         let Some(unit) = self.unit_at(target, number) else { return };
-        unit.lock().lose_unflushed_writes(is_content_lost);
-        tokio::runtime::Handle::current().block_on(unflushed::save_in_time(&unit));
+        unit.change_attachments(|attachments| {
+            attachments.lose_cache();
+            if is_content_lost {
+                attachments.lose_content();
+            }
+        });
+        tokio::runtime::Handle::current().block_on(attachments::save_in_time(&unit));
     }
 
     /// Records that a LUN has a freshly opened disk. Call it before the medium change ends.

@@ -77,7 +77,7 @@ impl ServerHandle {
     pub async fn grow(&self, target: &IscsiName, number: u16, size: u64) -> Result<(), ChangeError> {
         let unit = self.unit(target, number)?;
         let refused = |reason| ChangeError::Work { target: target.clone(), number, reason };
-        self.check_resize(target, number, size).map_err(refused)?;
+        self.check_resize(target, number, size).map_err(|refusal| refused(refusal.to_string()))?;
         let backend = unit.backend.clone();
         let work = move |_: &dyn crate::image::Disk| {
             let (old, block) = (backend.geometry().size, backend.geometry().logical_block);

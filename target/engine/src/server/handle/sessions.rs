@@ -1,7 +1,7 @@
 //! Graceful session termination: request a logout, then announce and drop the sessions that remain (RFC 7143
 //! §11.9.1, events 1 and 3).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,6 +10,7 @@ use lunkeep_common::name::{IscsiName, Tsih};
 
 use super::{ChangeError, Remaining, ServerHandle};
 use crate::backend::SwappableDisk;
+use crate::device::attachment::DiskId;
 use crate::iscsi::session::SessionHandle;
 use crate::limits::LOGOUT_SECONDS;
 use crate::lun::unit::InterruptedCommands;
@@ -120,7 +121,7 @@ impl ServerHandle {
                 let own = removed.units.get(number);
                 own.is_some_and(|own| topology.units().any(|unit| Arc::ptr_eq(unit, own)))
             };
-            let mut seen = std::collections::BTreeSet::new();
+            let mut seen = BTreeSet::new();
             let distinct = removed.units.iter().filter(|(_, unit)| seen.insert(Arc::as_ptr(unit)));
             let last: Vec<u16> = distinct.map(|(number, _)| *number).filter(|it| !elsewhere(it)).collect();
             let own = self.sessions_of(name);
@@ -191,6 +192,19 @@ impl ServerHandle {
         self.shared.sessions.disks_in_use(target)
     }
 
+    /// For each initiator that is logged in to `target`, the LUN numbers that it knows, with the fingerprint of the
+    /// disk that it knows there.
+    #[doc(hidden)]
+    pub fn known_in_sessions(&self, target: &IscsiName) -> BTreeMap<IscsiName, BTreeSet<(u16, u64)>> {
+        self.shared.sessions.known_in_sessions(target)
+    }
+
+    /// The identity of the disk that a LUN has now.
+    #[doc(hidden)]
+    pub fn disk_id(&self, target: &IscsiName, number: u16) -> Option<DiskId> {
+        self.unit_at(target, number).map(|unit| disk_of(&unit))
+    }
+
     /// Records which disk each initiator has used under each LUN number on other gateways.
     #[doc(hidden)]
     pub fn learn_disks(&self, target: &IscsiName, news: &BTreeMap<String, Disks>) {
@@ -202,9 +216,11 @@ impl ServerHandle {
     #[doc(hidden)]
     pub async fn record_medium(&self, target: &IscsiName, number: u16, ejected: u64) {
         let Some(unit) = self.unit_at(target, number) else { return };
-        let (disk, inserted) = (disk_of(&unit), unit.swappable().map_or(0, SwappableDisk::medium_id));
+        let disk = disk_of(&unit);
+        let mut previous = disk;
+        previous.medium ^= unit.swappable().map_or(0, SwappableDisk::medium_id) ^ ejected;
         // No entry matches if the block size has changed too, so returning initiators must then rescan.
-        self.shared.sessions.replace_disk(disk ^ inserted ^ ejected, disk);
+        self.shared.sessions.replace_disk(previous, disk);
         self.shared.sessions.savers.save_one().await;
     }
 

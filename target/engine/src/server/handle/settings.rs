@@ -1,8 +1,9 @@
 //! Changes the authentication, access lists and redirection of a running target.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use lunkeep_common::login::target_side::Authentication;
 use lunkeep_common::name::IscsiName;
@@ -10,13 +11,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::{ChangeError, LoggedOut, Remaining, ServerHandle, answer_all, leave, resume_all};
+use crate::device::Protection;
 use crate::iscsi::session::SessionHandle;
 use crate::iscsi::single_path::NamePattern;
 use crate::lun::unit::{InterruptedCommands, Unit};
 use crate::tasks;
 use crate::telemetry::events::EventKind;
 use crate::topology::Topology;
-use crate::topology::access::Grant;
+use crate::topology::access::{Caller, Grant};
 use crate::topology::config::{AccessList, Redirect};
 use crate::topology::sources::Sources;
 use crate::topology::target::{LoginPolicy, Target};
@@ -99,9 +101,21 @@ impl ServerHandle {
         let (kept, sessions) = {
             let mut topology = self.shared.topology_mut();
             let target = topology.targets.get_mut(name).ok_or_else(|| ChangeError::NoTarget(name.clone()))?;
+            let old = target.clone();
             *target = Arc::new(Target { alias, logins, redirect, ..Target::clone(target) });
             let target = target.clone();
-            self.sessions_of(name).into_iter().partition::<Vec<_>, _>(|session| match policy {
+            let sessions = self.sessions_of(name);
+            // These belong to the LUN and not to the login, so they also apply to a session that keeps its grant.
+            let (before, after) = (&old.logins.access, &target.logins.access);
+            if before.read_only_luns != after.read_only_luns || before.offline_luns != after.offline_luns {
+                for session in &sessions {
+                    let grant = session.grant().clone();
+                    for (unit, protection) in protections(&session.view.now().units, &grant, &target) {
+                        self.protect(session, unit, protection);
+                    }
+                }
+            }
+            sessions.into_iter().partition::<Vec<_>, _>(|session| match policy {
                 SessionPolicy::Update => {
                     self.regrant(&topology, session, &target) || readmit(session, &target)
                 }
@@ -132,11 +146,48 @@ impl ServerHandle {
         ended
     }
 
-    /// The initiator name, IP address and LUN permissions (`Grant`) of each session of a target.
+    /// The initiator name, origin and LUN permissions of each session of a target.
     #[doc(hidden)]
-    pub fn grants(&self, name: &IscsiName) -> Vec<(IscsiName, IpAddr, Grant)> {
+    pub fn grants(&self, name: &IscsiName) -> Vec<(IscsiName, Caller, Grant)> {
         let sessions = self.sessions_of(name).into_iter();
-        sessions.map(|own| (own.initiator.name.clone(), own.origin.peer.ip(), own.grant().clone())).collect()
+        sessions.map(|own| (own.initiator.name.clone(), own.origin.caller(), own.grant().clone())).collect()
+    }
+
+    /// What each session of a target has now, and would have under the rules `logins`. `None` stands for the
+    /// present rules.
+    #[doc(hidden)]
+    pub fn forecast_access(&self, name: &IscsiName, logins: Option<LoginPolicy>) -> Vec<AccessForecast> {
+        let sessions = self.sessions_of(name);
+        let Some(old) = self.shared.topology().targets.get(name).cloned() else { return Vec::new() };
+        let new = logins.map(|mut logins| {
+            // This ends the sessions, but the same initiators log in again.
+            logins.access.one_port_per_name = old.logins.access.one_port_per_name;
+            Target { logins, ..Target::clone(&old) }
+        });
+        let mut forecasts = Vec::new();
+        for session in sessions {
+            let Some(port) = session.target.as_ref().filter(|_| !session.has_left.load(Ordering::Relaxed))
+            else {
+                continue;
+            };
+            let now = usable_luns(&old, &session.grant());
+            let then = match &new {
+                Some(new) => {
+                    granted(&session, new, SessionHandle::has_users_of).map(|grant| usable_luns(new, &grant))
+                }
+                None => Some(now.clone()),
+            };
+            let alias = self.shared.events.ports.alias(&session.initiator, port);
+            forecasts.push(AccessForecast {
+                initiator: session.initiator.name.clone(),
+                node: alias.map(|alias| alias.node),
+                address: session.origin.peer.ip(),
+                users: session.users(),
+                now,
+                then,
+            });
+        }
+        forecasts
     }
 
     /// Gives a session the LUNs and write access that the target's rules grant it. Returns false, and changes
@@ -149,16 +200,14 @@ impl ServerHandle {
         }
         let old = std::mem::replace(&mut *session.grant(), new.clone());
         let mut lost = Vec::new();
-        let kept = protections(&units, &new).into_iter();
+        let kept = protections(&units, &new, target).into_iter();
         let kept = HashMap::<_, _>::from_iter(kept.map(|(unit, protects)| (Arc::as_ptr(unit), protects)));
-        for (unit, was_protected) in protections(&seen.units, &old) {
+        for (unit, before) in protections(&seen.units, &old, target) {
             match kept.get(&Arc::as_ptr(unit)) {
                 None => {
                     lost.push((unit.clone(), unit.interrupt(|device| Ok(device.withdraw(&[session.nexus])))))
                 }
-                Some(&is_protected) if is_protected != was_protected => {
-                    self.protect(session, unit, is_protected)
-                }
+                Some(&protection) if protection != before => self.protect(session, unit, protection),
                 Some(_) => {}
             }
         }
@@ -170,11 +219,14 @@ impl ServerHandle {
         true
     }
 
-    fn protect(&self, session: &SessionHandle, unit: &Arc<Unit>, is_read_only: bool) {
-        let interrupted =
-            unit.interrupt(|device| Ok(device.set_write_protection(session.nexus, is_read_only)));
+    fn protect(&self, session: &SessionHandle, unit: &Arc<Unit>, protection: Protection) {
+        let interrupted = unit.interrupt(|device| Ok(device.set_protection(session.nexus, protection)));
         let Ok(InterruptedCommands { refused, finishing, resumed, .. }) = interrupted else { return };
-        let (shared, answer) = (self.shared.clone(), unit.lock().write_protected());
+        if refused.is_empty() && finishing.is_empty() && resumed.is_empty() {
+            return;
+        }
+        let shared = self.shared.clone();
+        let answer = unit.lock().refusal_under(protection);
         drain(session, async move {
             answer_all(&shared, &refused, &answer);
             resume_all(resumed);
@@ -184,6 +236,33 @@ impl ServerHandle {
             }
         });
     }
+}
+
+/// What a change of the access rules would do to one session.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct AccessForecast {
+    pub initiator: IscsiName,
+    /// The node name in its InitiatorAlias.
+    pub node: Option<String>,
+    pub address: IpAddr,
+    /// The CHAP users as which its connections have logged in.
+    pub users: Vec<String>,
+    /// The LUNs that it sees, by their numbers in the target, and whether it may write each.
+    pub now: BTreeMap<u16, bool>,
+    /// The same after the change. `None` if the session would not be admitted.
+    pub then: Option<BTreeMap<u16, bool>>,
+}
+
+/// See [`AccessForecast::now`].
+fn usable_luns(target: &Target, grant: &Grant) -> BTreeMap<u16, bool> {
+    let numbers: BTreeMap<u16, u16> = target.units.keys().map(|number| (*number, *number)).collect();
+    let mut usable = BTreeMap::new();
+    for (seen, number) in grant.view(&numbers) {
+        usable
+            .insert(number, !grant.protects(seen) && !target.logins.access.read_only_luns.contains(&number));
+    }
+    usable
 }
 
 /// What is left to do after a change of a target's settings.
@@ -199,6 +278,12 @@ impl Excluded {
     pub const fn count(&self) -> usize {
         self.sessions.len()
     }
+
+    /// Only the writes to wait for.
+    #[must_use]
+    pub fn without_sessions(self) -> Self {
+        Self { sessions: Vec::new(), ..self }
+    }
 }
 
 /// Shows a session the LUNs of `target` that its grant allows.
@@ -206,7 +291,7 @@ pub(super) fn update_view(topology: &Topology, session: &SessionHandle, target: 
     let Some(port) = &session.target else { return };
     let nexus = topology.nexus(&session.initiator, port);
     let grant = session.grant().clone();
-    session.view.change(session.nexus, &nexus, session.login.isid, &grant, &target.units);
+    session.view.change(session.nexus, &nexus, session.login.isid, &grant, target);
 }
 
 /// Runs `writes` in the background, so that every later change of the access rules waits for it too.
@@ -229,9 +314,9 @@ fn granted(
     if target.logins.access.port_of(&session.login) != session.initiator {
         return None;
     }
-    let mut peers = session.peers();
+    let mut peers = session.callers();
     if peers.is_empty() {
-        peers.push(session.origin.peer.ip());
+        peers.push(session.origin.caller());
     }
     let admit = |peer| {
         let (grant, authentication) = target.logins.access.admit(&session.initiator.name, peer)?;

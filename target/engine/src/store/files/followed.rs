@@ -16,6 +16,7 @@ use std::time::Duration;
 use parking_lot::{RecursiveRwLock, RecursiveRwLockReadGuard, RecursiveRwLockWriteGuard};
 
 use super::{Files, HostFiles};
+use crate::store::folder_lock::FolderLock;
 
 /// How long a move waits for a file operation, whose storage may hang.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,7 +33,7 @@ pub(in crate::store) struct FollowedFiles(Option<Arc<RecursiveRwLock<Anchor>>>);
 #[derive(Debug)]
 struct Anchor {
     /// The directory's lock file. The reference is weak, so that it never keeps the directory locked.
-    lock: Weak<File>,
+    lock: Weak<FolderLock>,
     /// The lock file's path when it was opened.
     opened: Option<PathBuf>,
     /// The directory to which the state was moved while it was open.
@@ -40,7 +41,7 @@ struct Anchor {
 }
 
 impl Anchor {
-    fn new(lock: &Arc<File>, successor: Option<PathBuf>) -> Self {
+    fn new(lock: &Arc<FolderLock>, successor: Option<PathBuf>) -> Self {
         Self { lock: Arc::downgrade(lock), opened: current_path(lock), successor }
     }
 
@@ -79,7 +80,7 @@ pub(in crate::store) struct Frozen<'a>(RecursiveRwLockWriteGuard<'a, Anchor>);
 
 impl Frozen<'_> {
     /// Continues in `folder`, which has a durable copy of all files and the lock file `lock`.
-    pub(in crate::store) fn switch(&mut self, folder: &Path, lock: &Arc<File>) {
+    pub(in crate::store) fn switch(&mut self, folder: &Path, lock: &Arc<FolderLock>) {
         *self.0 = Anchor::new(lock, Some(folder.into()));
     }
 
@@ -94,7 +95,7 @@ impl FollowedFiles {
     pub(in crate::store) const FIXED: Self = Self(None);
 
     /// Creates an instance that tracks the current path of the directory containing the open file `lock`.
-    pub(in crate::store) fn beside(lock: &Arc<File>) -> Self {
+    pub(in crate::store) fn beside(lock: &Arc<FolderLock>) -> Self {
         Self(Some(Arc::new(RecursiveRwLock::new(Anchor::new(lock, None)))))
     }
 

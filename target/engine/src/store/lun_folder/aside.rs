@@ -10,8 +10,9 @@ use super::place::{Found, is_same};
 use super::{IDENTITY, LOCK, LUNS, LunFolder, MOVED, lock, make_folder, with_suffix};
 use crate::store::error::StoreError;
 use crate::store::files::{Files, HostFiles};
+use crate::store::folder_lock::FolderLock;
 use crate::store::identity::{LunIdentity, Naa};
-use crate::store::{record, reservations};
+use crate::store::{modes, record, reservations};
 
 /// The suffix of the directory that holds the state of the last disk that a new one has replaced.
 const PREVIOUS: &str = ".old";
@@ -65,8 +66,8 @@ pub(super) fn retire(files: &impl Files, state: &Found) {
 pub(super) fn lock_all<'a>(
     folders: impl Iterator<Item = &'a PathBuf>,
     image: &Path,
-) -> Result<Vec<fs::File>, StoreError> {
-    let mut locked: Vec<(PathBuf, fs::File)> = Vec::new();
+) -> Result<Vec<FolderLock>, StoreError> {
+    let mut locked: Vec<(PathBuf, FolderLock)> = Vec::new();
     for folder in folders {
         // A copy made with `cp -al` shares the lock file.
         if !locked.iter().any(|(other, _)| is_same(other, &folder.join(LOCK))) {
@@ -81,6 +82,16 @@ impl LunFolder {
     /// the old state.
     #[doc(hidden)]
     pub fn set_aside(location: &StateLocation, image: &Path, keep: Keep) -> Result<Vec<PathBuf>, StoreError> {
+        Ok(Self::vacate_names(location, image, keep)?.into_iter().filter_map(|it| it.kept).collect())
+    }
+
+    /// As [`Self::set_aside`], with a result that can be undone.
+    #[doc(hidden)]
+    pub fn vacate_names(
+        location: &StateLocation,
+        image: &Path,
+        keep: Keep,
+    ) -> Result<Vec<Vacated>, StoreError> {
         let names = names_of(image).map_err(StoreError::host("find", image))?;
         let image = &names[0];
         let mut folders = location.starts(&names);
@@ -90,7 +101,37 @@ impl LunFolder {
         folders.extend(location.renamed(image)?.into_iter().filter(is_named));
         folders.retain(|folder| folder.is_dir());
         let _held = lock_all(folders.iter(), image)?;
-        folders.iter().filter_map(|folder| vacate(folder, image, keep).transpose()).collect()
+        let mut vacated = Vec::new();
+        for folder in folders {
+            vacated.push(Vacated { kept: vacate(&folder, image, keep)?, folder });
+        }
+        Ok(vacated)
+    }
+}
+
+/// A state directory that was emptied for a new disk.
+#[derive(Debug)]
+pub struct Vacated {
+    folder: PathBuf,
+    /// Where its state is now, if it had any worth keeping.
+    pub kept: Option<PathBuf>,
+}
+
+impl Vacated {
+    /// Removes the state of the new disk `image`, which was never served, and puts the earlier state back.
+    pub fn undo(&self, image: &Path) -> Result<(), StoreError> {
+        let _held = lock(&self.folder, image)?;
+        clear(&HostFiles, &self.folder)?;
+        let Some(kept) = &self.kept else { return Ok(()) };
+        let mut names = state_files(kept, &[])?;
+        // The reverse of the order in `vacate`, for the same reason.
+        names.sort_by_key(|name| (name != IDENTITY, name != MOVED, name == reservations::MARKER));
+        for name in names {
+            let path = kept.join(&name);
+            fs::rename(&path, self.folder.join(&name)).map_err(StoreError::host("move", &path))?;
+        }
+        sync(&HostFiles, &self.folder)?;
+        fs::remove_dir(kept).map_err(StoreError::host("remove", kept))
     }
 }
 
@@ -135,5 +176,6 @@ fn destination(folder: &Path, image: &Path, keep: Keep) -> Result<Option<PathBuf
         _ => lasting_place(folder, identity.map(|it| it.naa)),
     };
     make_folder(&HostFiles, &destination)?;
+    modes::follow_image(&destination, image);
     Ok(Some(destination))
 }

@@ -12,8 +12,8 @@ use std::path::Path;
 use super::{ARRIVAL, BACKING, DEPARTURE, IDENTITY, LOCK, MOVED, READER, above};
 use crate::store::error::StoreError;
 use crate::store::files::Files;
+use crate::store::files::RECORD_BACKUP;
 use crate::store::identity::LunIdentity;
-use crate::store::replace::RECORD_BACKUP;
 use crate::store::{changed_blocks, record, stat};
 
 /// Maximum attempts to copy a state file that a running server keeps rewriting.
@@ -29,7 +29,8 @@ pub(super) fn state_files(folder: &Path, except: &[&str]) -> Result<Vec<OsString
     for entry in stat::entries(folder).map_err(StoreError::host("list", folder))? {
         let name = entry.file_name();
         let text = name.to_string_lossy();
-        let is_left = STAYING.iter().chain(except).any(|it| *it == text.trim_end_matches(RECORD_BACKUP));
+        let record = text.trim_end_matches(RECORD_BACKUP.suffix);
+        let is_left = STAYING.contains(&record) || except.contains(&record);
         if !is_left && entry.file_type().is_ok_and(|kind| kind.is_file()) {
             names.push(name);
         }

@@ -3,12 +3,14 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use lunkeep_host::access::{can_make_files_in, can_make_folders_in};
+use lunkeep_host::replace::folder_of;
+use lunkeep_host::{Answer, mounts};
 use sha2::{Digest, Sha256};
 
 use super::{IDENTITY, LUNS, MOVED, READER, with_suffix};
 use crate::store::error::StoreError;
-use crate::store::files::can_make_files_in;
-use crate::store::mounts::is_mount_root;
+
 use crate::store::record::hex;
 use crate::store::stat;
 
@@ -43,7 +45,8 @@ impl StateLocation {
     /// The directory in which the state of the canonical path `image` belongs, if there is one.
     pub(super) fn home_of(&self, image: &Path) -> Option<PathBuf> {
         match self {
-            _ if has_place_beside(image) => Some(beside(image)),
+            Self::Folder(_) if has_place_beside(image) && !refuses_place_beside(image) => Some(beside(image)),
+            Self::BesideImage if has_place_beside(image) => Some(beside(image)),
             Self::BesideImage if stands_alone(image) => None,
             _ => Some(self.folder_of(image)),
         }
@@ -71,7 +74,9 @@ impl StateLocation {
     pub fn or_fallback(self, image: &Path, fallback: Option<&Path>) -> Self {
         let Some(fallback) = fallback.map(|folder| Self::Folder(folder.into())) else { return self };
         let Ok(real) = image.canonicalize() else { return self };
-        if has_place_beside(&real) && !fallback.folder_of(&real).exists() { self } else { fallback }
+        let needs_fallback =
+            !has_place_beside(&real) || fallback.folder_of(&real).exists() || refuses_place_beside(&real);
+        if needs_fallback { fallback } else { self }
     }
 
     /// The directories at the `names` of a disk, those beside them first.
@@ -117,6 +122,16 @@ pub fn has_place_beside(image: &Path) -> bool {
     let is_durable = || !is_mount_root(image) || is_mount_root(&folder);
     !is_device(image)
         && (has(IDENTITY) && !has(READER) || has(MOVED) || can_create(&folder).is_ok() && is_durable())
+}
+
+/// Whether the directory of `image` only looks writable. If that is unknown, creating the state reports the error.
+fn refuses_place_beside(image: &Path) -> bool {
+    !beside(image).exists() && can_make_folders_in(folder_of(image)) == Answer::No
+}
+
+/// That is unknown only if the storage fails. Opening the disk then reports the error, and its state must not move.
+fn is_mount_root(path: &Path) -> bool {
+    mounts::is_mount_root(path) == Answer::Yes
 }
 
 /// Whether `image` is a device, or a file that is mounted without its directory, as in a container.

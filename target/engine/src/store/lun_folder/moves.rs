@@ -2,7 +2,6 @@
 //!
 //! That directory has precedence over all others. So a move is a copy, after which the source is retired.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use super::aside::retire;
@@ -13,13 +12,14 @@ use super::{DEPARTURE, LOCK, LUNS, ORIGINAL, READER, lock, make_unsynced_folder}
 use crate::image::Access;
 use crate::store::error::StoreError;
 use crate::store::files::Files;
+use crate::store::folder_lock::FolderLock;
 use crate::store::identity::LunIdentity;
 
 /// A locked state directory. The identity of a writable LUN is not stored yet if it is new or has a new inode.
 pub(super) struct Locked {
     pub(super) folder: PathBuf,
     pub(super) identity: LunIdentity,
-    pub(super) lock: File,
+    pub(super) lock: FolderLock,
 }
 
 impl StatePaths<'_> {
@@ -51,7 +51,7 @@ impl StatePaths<'_> {
         self.starts().iter().any(|start| is_same(start, &found.folder))
     }
 
-    pub(super) fn lock_folder(&self, files: &impl Files, folder: &Path) -> Result<File, StoreError> {
+    pub(super) fn lock_folder(&self, files: &impl Files, folder: &Path) -> Result<FolderLock, StoreError> {
         // Storing the identity syncs the name, which a start does for all its LUNs concurrently.
         make_unsynced_folder(files, folder)?;
         lock(folder, &self.image)

@@ -13,7 +13,7 @@
 //! of a lab never acts on its original.
 
 use std::fmt;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
@@ -30,6 +30,7 @@ use crate::store::claims::{FileClaims, ImageId};
 use crate::store::error::StoreError;
 use crate::store::files::HostFiles;
 use crate::store::files::followed::FollowedFiles;
+use crate::store::folder_lock::FolderLock;
 use crate::store::identity::{LunIdentity, Naa, ServedImage};
 use crate::store::identity_lock::{IdentityLock, Key};
 use crate::store::record::{self, Record};
@@ -229,11 +230,14 @@ pub fn whereabouts(location: &StateLocation, image: &Path) -> Result<Option<Gone
 
 /// Frees the name of the missing `image` for a new disk, if another disk has left it.
 pub fn release_name(location: &StateLocation, image: &Path) -> Result<(), StoreError> {
-    match Departure::find(location, image)? {
-        // State that is still there belongs to a move that has not finished.
-        Some((folder, _)) if !image.exists() && !folder.join(IDENTITY).exists() => forget_departure(&folder),
-        _ => Ok(()),
-    }
+    left_behind(location, image)?.map_or(Ok(()), |folder| forget_departure(&folder))
+}
+
+/// The directory whose record [`release_name`] would remove.
+pub fn left_behind(location: &StateLocation, image: &Path) -> Result<Option<PathBuf>, StoreError> {
+    let folder = Departure::find(location, image)?.map(|(folder, _)| folder);
+    // State that is still there belongs to a move that has not finished.
+    Ok(folder.filter(|folder| !image.exists() && !folder.join(IDENTITY).exists()))
 }
 
 fn forget_departure(folder: &Path) -> Result<(), StoreError> {
@@ -321,7 +325,7 @@ pub struct Relocation {
     old: PathBuf,
     new: PathBuf,
     arrival: Arrival,
-    lock: Arc<File>,
+    lock: Arc<FolderLock>,
 }
 
 impl Relocation {

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{IDENTITY, LunFolder, PARAMETERS, RESTORED, StateLocation, make_folder};
 use crate::device::reservation::Record;
+use crate::store::claims::renew_content_id;
 use crate::store::claims::{AREA, ClaimStore, FileClaims, ImageId};
 use crate::store::error::StoreError;
 use crate::store::files::followed::FollowedFiles;
@@ -115,7 +116,7 @@ impl LunFolder {
         record::save(&HostFiles, &reservations::file_in(&folder), &kept)?;
         write(MARKER, "")?;
         if !is_new {
-            write(RESTORED, "")?;
+            write(RESTORED, &format!("{}\n", renew_content_id(None)?))?;
         }
         parameters.map_or(Ok(()), |text| write(PARAMETERS, text))?;
         if area != empty_area() {

@@ -318,6 +318,17 @@ fn state_is_beside_the_image_whatever_the_state_directory() {
 }
 
 #[test]
+fn lock_ends_although_a_starting_child_has_a_copy_of_its_descriptor() {
+    let dir = tempfile::tempdir().unwrap();
+    let image = image(dir.path(), "disk.raw");
+    let folder = open(&StateLocation::BesideImage, &image, ONE).unwrap();
+    let _copy = folder.locks.lock()[0].try_clone().unwrap();
+    assert!(open(&StateLocation::BesideImage, &image, ONE).is_err());
+    drop(folder);
+    open(&StateLocation::BesideImage, &image, ONE).unwrap();
+}
+
+#[test]
 fn device_opens_despite_damaged_state_of_another_lun() {
     let dir = tempfile::tempdir().unwrap();
     let state = StateLocation::Folder(dir.path().join("state"));

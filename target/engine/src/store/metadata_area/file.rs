@@ -5,10 +5,11 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use lunkeep_host::descriptors::with_file;
+
 use crate::store::files::Files as _;
-use crate::store::files::descriptors::with_file;
+use crate::store::files::RECORD_BACKUP;
 use crate::store::files::followed::FollowedFiles;
-use crate::store::replace::open_record;
 
 pub(super) trait AreaFile: Send {
     fn path(&self) -> &Path;
@@ -49,7 +50,7 @@ impl AreaFile for HostAreaFile {
         let read = |file: std::fs::File| {
             file.sync_data().and_then(|()| file.take(len as u64).read_to_end(&mut bytes))
         };
-        match with_file(|| open_record(&self.files.locate(&self.path)), read) {
+        match with_file(|| RECORD_BACKUP.open(&self.files.locate(&self.path)), read) {
             Ok(_) => self.sync_folder().map(|()| Some(bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),

@@ -1,11 +1,14 @@
 //! Checks and changes of access rules, which the configuration file and the control API share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::Lun;
 
 use super::{Authenticates, Entry, Grant, Others, ReadOnly, Rules, Selector};
 use crate::topology::config::LunMap;
+use crate::topology::sources::Network;
 
 /// An entry that the rules cannot have.
 #[derive(Debug, thiserror::Error)]
@@ -16,6 +19,35 @@ pub enum InvalidEntry {
     SameNetwork(Selector),
     #[error("this initiator sees no LUN {0}; name read-only LUNs by the numbers that it sees")]
     UnseenLun(u16),
+}
+
+/// Finds the selectors that have a name and a network in common, without comparing each with all others. A
+/// login would match both of them equally well.
+#[derive(Default)]
+pub struct Ties(BTreeMap<(Option<IscsiName>, Network), Arc<Selector>>);
+
+impl Ties {
+    pub fn of<A>(rules: &Rules<A>) -> Self {
+        let mut ties = Self::default();
+        for selector in rules.entries.keys() {
+            ties.add(selector);
+        }
+        ties
+    }
+
+    fn add(&mut self, selector: &Selector) {
+        let shared = Arc::new(selector.clone());
+        for network in &selector.from {
+            self.0.insert((selector.name.clone(), *network), shared.clone());
+        }
+    }
+
+    fn with(&self, selector: &Selector) -> impl Iterator<Item = &Selector> {
+        selector
+            .from
+            .iter()
+            .filter_map(|network| self.0.get(&(selector.name.clone(), *network)).map(Arc::as_ref))
+    }
 }
 
 impl<A: Default> Default for Rules<A> {
@@ -31,13 +63,22 @@ impl<A: Clone + PartialEq> Rules<A> {
         self.others != Others::Unset
     }
 
-    /// Adds an entry, which closes the target to others unless it was opened explicitly.
-    pub fn insert(&mut self, selector: Selector, entry: Entry<A>) -> Result<(), InvalidEntry> {
-        match self.entries.keys().find(|other| other.ties_with(&selector)) {
-            Some(other) if *other == selector => return Err(InvalidEntry::Twice),
-            Some(other) => return Err(InvalidEntry::SameNetwork(other.clone())),
-            None => self.entries.insert(selector, entry),
-        };
+    /// Adds an entry, which closes the target to others unless it was opened explicitly. `ties` must have been
+    /// made from these rules.
+    pub fn insert(
+        &mut self,
+        ties: &mut Ties,
+        selector: Selector,
+        entry: Entry<A>,
+    ) -> Result<(), InvalidEntry> {
+        if self.entries.contains_key(&selector) {
+            return Err(InvalidEntry::Twice);
+        }
+        if let Some(other) = ties.with(&selector).find(|other| self.entries.contains_key(other)) {
+            return Err(InvalidEntry::SameNetwork(other.clone()));
+        }
+        ties.add(&selector);
+        self.entries.insert(selector, entry);
         if self.others == Others::Unset {
             self.others = Others::Deny;
         }
@@ -68,6 +109,8 @@ impl<A: Clone + PartialEq> Rules<A> {
     /// Removes the grants of a removed LUN, so that none applies to the next disk with its number. `remaining` has
     /// the target's other LUNs.
     pub fn remove_lun(&mut self, number: u16, remaining: &[u16]) {
+        self.read_only_luns.remove(&number);
+        self.offline_luns.remove(&number);
         for Entry { grant: Grant { luns, read_only }, .. } in self.entries.values_mut() {
             // Without a map, the initiator could write to a LUN that was protected when it is added again.
             if luns.is_none() && matches!(read_only, ReadOnly::Luns(numbers) if numbers.contains(&number)) {
@@ -87,6 +130,7 @@ impl<A: Clone + PartialEq> Rules<A> {
         spared.retain(|selector, entry| saved.entries.get(selector) == Some(entry));
         numbers.iter().for_each(|number| self.remove_lun(*number, remaining));
         self.entries.extend(spared);
+        self.read_only_luns.extend(numbers.iter().filter(|number| saved.read_only_luns.contains(number)));
     }
 
     /// Three-way merge: returns these rules with the changes between the `old` and `new` configuration files
@@ -98,9 +142,12 @@ impl<A: Clone + PartialEq> Rules<A> {
         let mut entries = self.entries.clone();
         entries
             .retain(|selector, _| !old.entries.contains_key(selector) || new.entries.contains_key(selector));
+        let ties = Ties::of(self);
         for (selector, entry) in new.entries.iter().filter(|(key, entry)| old.entries.get(key) != Some(entry))
         {
-            entries.retain(|other, _| !other.ties_with(selector));
+            for other in ties.with(selector) {
+                entries.remove(other);
+            }
             entries.insert(selector.clone(), entry.clone());
         }
         let others = match pick(&self.others, &old.others, &new.others) {
@@ -116,6 +163,8 @@ impl<A: Clone + PartialEq> Rules<A> {
             entries,
             others,
             one_port_per_name: pick(&self.one_port_per_name, &old.one_port_per_name, &new.one_port_per_name),
+            read_only_luns: merged(&self.read_only_luns, &old.read_only_luns, &new.read_only_luns),
+            offline_luns: merged(&self.offline_luns, &old.offline_luns, &new.offline_luns),
         }
     }
 }
@@ -131,7 +180,8 @@ impl<A: Clone + PartialEq + Authenticates> Rules<A> {
         if !self.entries.contains_key(selector)
             && (is_open || self.entries.keys().any(|other| other.underlies(selector)))
         {
-            self.insert(selector.clone(), Entry { grant: Grant::FULL, authentication: None }).ok()?;
+            let entry = Entry { grant: Grant::FULL, authentication: None };
+            self.insert(&mut Ties::of(self), selector.clone(), entry).ok()?;
             // The new entry must not close the target to others.
             self.others = others;
         }
@@ -194,4 +244,9 @@ impl Grant {
             .find(|seen| !is_seen(**seen))
             .map_or(Ok(()), |seen| Err(InvalidEntry::UnseenLun(*seen)))
     }
+}
+
+/// `own`, without the numbers that `new` has lost since `old`, and with those that it has gained.
+fn merged(own: &BTreeSet<u16>, old: &BTreeSet<u16>, new: &BTreeSet<u16>) -> BTreeSet<u16> {
+    &(own - &(old - new)) | &(new - old)
 }

@@ -116,9 +116,9 @@ impl Owner {
     ///
     /// # Errors
     /// `InvalidData` for a journal of a later version, or the I/O error of the read.
-    pub(super) fn read(&self, sidecar: &dyn BlockFile) -> io::Result<Option<Records>> {
+    pub(super) fn read(&self, sidecar: &dyn BlockFile, env: &dyn Environment) -> io::Result<Option<Records>> {
         let (len, mut header) = (sidecar.len()?, [0; HEADER_LEN]);
-        if self.boot.is_nil() || len < HEADER_LEN as u64 {
+        if len < HEADER_LEN as u64 {
             return Ok(None);
         }
         sidecar.read_exact_at(&mut header, 0)?;
@@ -129,7 +129,8 @@ impl Owner {
         }
         let (salt, oldest) = (be32(&header, 12), be64(&header, 56));
         let tag = Uuid::from_u64_pair(be64(&header, 64), be64(&header, 72));
-        if self.header(salt, oldest, tag) != header {
+        let boot = Uuid::from_u64_pair(be64(&header, 16), be64(&header, 24));
+        if !env.is_this_boot(boot) || (Self { boot, ..*self }).header(salt, oldest, tag) != header {
             return Ok(None);
         }
         let (mut changes, mut end) = (Vec::new(), (0, 0));

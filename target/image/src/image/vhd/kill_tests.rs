@@ -303,7 +303,8 @@ fn journal_keeps_changes_made_during_a_flush() {
     let process = Process::new(&dynamic().0, None, u64::MAX);
     let (footer, env) = (find_footer(&process).unwrap().footer, Arc::new(Boot(1)) as Arc<dyn Environment>);
     let mut journal = journal::Journal::new(Arc::new(process.clone()), &footer, &env);
-    let live = || Owner::new(&footer, &*env).read(&*process.sidecar().unwrap()).unwrap().unwrap().changes;
+    let live =
+        || Owner::new(&footer, &*env).read(&*process.sidecar().unwrap(), &*env).unwrap().unwrap().changes;
     let change = |block| Change { block, old: UNALLOCATED, new: 100 + block, sectors: 0..1 };
     journal.record(&change(0));
     journal.begin_flush();

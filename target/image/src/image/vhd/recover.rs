@@ -71,7 +71,7 @@ pub(in crate::image) fn is_recoverable(
         return Ok(true);
     }
     let Some(sidecar) = file.companion(false).map_err(failed)? else { return Ok(false) };
-    let read = Owner::new(&found.footer, env).read(&*sidecar).map_err(failed)?;
+    let read = Owner::new(&found.footer, env).read(&*sidecar, env).map_err(failed)?;
     let Some(Records { changes, .. }) = read.filter(|records| records.belong_to(copy)) else {
         return Ok(false);
     };
@@ -92,7 +92,7 @@ fn pending(
     sidecar: &dyn BlockFile,
     env: &dyn Environment,
 ) -> Result<Option<(Shape, Blocks)>, OpenError> {
-    let read = Owner::new(&found.footer, env).read(sidecar).map_err(failed)?;
+    let read = Owner::new(&found.footer, env).read(sidecar, env).map_err(failed)?;
     let Some(records) = read.filter(|records| !records.changes.is_empty()) else { return Ok(None) };
     if found.footer.kind()? == Kind::Fixed {
         return Ok(None);

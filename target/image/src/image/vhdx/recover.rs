@@ -114,9 +114,9 @@ pub fn recover_unflushed(
     let sidecar = sidecar_for(file, &container);
     let session = container.headers.current().log;
     let pages = match &container.replay {
-        Some(replay) => {
-            sidecar.resume(Mark { session, boot: env.boot_id(), flush: replay.newest() }).map_err(failed)?
-        }
+        Some(replay) => sidecar
+            .resume(Mark { session, boot: env.boot_id(), flush: replay.newest() }, &**env)
+            .map_err(failed)?,
         None => Vec::new(),
     };
     if access == Access::ReadOnly {
@@ -143,7 +143,7 @@ pub(in crate::image) fn is_recoverable(
     let session = container.headers.current().log;
     let Some(replay) = &container.replay else { return Ok(session.is_nil()) };
     let sidecar = sidecar_for(file, &container);
-    sidecar.resume(Mark { session, boot: env.boot_id(), flush: replay.newest() }).map_err(failed)?;
+    sidecar.resume(Mark { session, boot: env.boot_id(), flush: replay.newest() }, env).map_err(failed)?;
     Ok(sidecar.is_open())
 }
 
@@ -156,7 +156,7 @@ pub(super) fn has_unlogged_changes(
     let Some(replay) = &container.replay else { return Ok(false) };
     let sidecar = &sidecar_for(file, &container);
     let mark = Mark { session: container.headers.current().log, boot: env.boot_id(), flush: replay.newest() };
-    let pages = &sidecar.resume(mark).map_err(failed)?;
+    let pages = &sidecar.resume(mark, env).map_err(failed)?;
     let file = &*container.view;
     let killed =
         KilledSession { file, container: &container, len: container.len, sidecar, pages, log: replay.log() };

@@ -2,9 +2,9 @@
 
 use lunkeep_common::scsi::cdb::SynchronizeCache;
 
+use super::super::attachment::FlushNumber;
 use super::super::config::MediumShape;
 use super::super::media::MediaOp;
-use super::super::step::Completion;
 use super::super::task_set::Continuation;
 use super::{Next, Outcome, extent};
 
@@ -13,9 +13,9 @@ use super::{Next, Outcome, extent};
 pub(super) fn synchronize(medium: &MediumShape, cdb: SynchronizeCache) -> Outcome {
     extent(medium, cdb.lba, cdb.blocks)?;
     Ok(if medium.read_only {
-        Next::Done(Completion::good())
+        Next::NothingToFlush
     } else {
-        Next::Media { op: MediaOp::Flush, then: Continuation::Synchronized }
+        Next::Media { op: MediaOp::Flush, then: Continuation::Synchronized(FlushNumber::default()) }
     })
 }
 

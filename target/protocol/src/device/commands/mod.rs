@@ -92,6 +92,8 @@ pub(super) struct Context<'a> {
 /// The next action of a command that has not failed.
 pub(super) enum Next {
     Done(Completion),
+    /// Flush a read-only medium. That needs no I/O, but fails for a host whose earlier writes are lost.
+    NothingToFlush,
     /// Receive `len` bytes, at least one, from the initiator.
     DataOut {
         len: u64,

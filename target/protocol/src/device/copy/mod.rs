@@ -167,10 +167,10 @@ impl LogicalUnit {
                 (Operation::Write16.info(), MediaOp::WriteSame { offset, len, pattern, unmap: medium.thin })
             }
         };
-        let is_protected = info.operation == Operation::Write16
-            && self.nexuses.get(&pass.nexus).is_some_and(|attached| attached.is_read_only);
+        let protection =
+            self.nexuses.get(&pass.nexus).map(|attached| attached.protection).unwrap_or_default();
         if let Some(sense) =
-            self.state.refusal(&self.config, info).or_else(|| is_protected.then(super::protection::sense))
+            self.state.refusal(&self.config, info).or_else(|| protection.refusal_of(&self.config, info))
         {
             return Step::Done(Completion::check_condition(sense));
         }

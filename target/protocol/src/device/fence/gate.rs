@@ -244,6 +244,11 @@ impl Reservations {
         self.gate.reserved.is_some() || self.gate.record.reservation.is_some()
     }
 
+    /// Like [`Self::is_reserved`], but false for the reservation that a claim leaves when it ends.
+    pub(in super::super) fn is_in_use(&self) -> bool {
+        self.gate.reserved.is_some() || self.gate.record.is_in_use()
+    }
+
     pub(in super::super) fn ports(&self) -> &[ExportPort] {
         &self.ports
     }

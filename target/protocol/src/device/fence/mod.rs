@@ -243,6 +243,7 @@ impl LogicalUnit {
     }
 
     fn activate(&mut self, recording: Recording) {
+        self.detach_former_claimants(&recording.next.record);
         let old = self.reservations.record();
         self.migrations.record_changed(old, &recording.next.record, &recording.attentions);
         self.reservations.gate = recording.next;

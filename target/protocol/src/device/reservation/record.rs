@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use lunkeep_common::claim_format::{ClaimKey, KeyKind};
 use lunkeep_common::name::TargetPort;
 use lunkeep_common::scsi::persistent::{Key, ReservationType};
 
@@ -70,6 +71,22 @@ impl Record {
     /// Whether the record has registrations, or has lost an unknown number of them.
     pub fn may_have_registrations(&self) -> bool {
         self.lost || !self.registrations.is_empty()
+    }
+
+    /// Whether the reservation shows that a host is using the disk. A parked claim only keeps strangers out.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_in_use(&self) -> bool {
+        let is_parked = |key| ClaimKey::of(key).is_some_and(|key| key.kind == KeyKind::Parked);
+        match &self.reservation {
+            None => false,
+            Some(Reservation { holder: Holder::AllRegistrants, .. }) => {
+                !self.registrations.values().all(|registration| is_parked(registration.key))
+            }
+            Some(Reservation { holder: Holder::One(holder), .. }) => {
+                !self.key_of(holder).is_some_and(is_parked)
+            }
+        }
     }
 
     /// The key that a nexus is registered with.

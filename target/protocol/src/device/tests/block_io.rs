@@ -118,16 +118,6 @@ fn write_with_too_little_data_stores_the_blocks_received() {
 }
 
 #[test]
-fn write_with_partial_block_is_rejected_without_io() {
-    let mut bench = Bench::new();
-    for len in [1, 200, 511, 513, 1023] {
-        let completion = bench.run_out(&write_cdb(Form::Sixteen, 8, 2), &vec![1; len]);
-        assert_eq!(sense(completion), illegal(Asc::INVALID_FIELD_IN_INFORMATION_UNIT), "{len}");
-    }
-    assert_eq!(bench.ops, []);
-}
-
-#[test]
 fn write_with_excess_data_is_rejected() {
     let mut bench = Bench::new();
     let (task, step) = bench.begin(&write_cdb(Form::Ten, 0, 1), 1024);

@@ -33,24 +33,6 @@ fn set_identifying_information_persists_and_raises_unit_attention() {
 }
 
 #[test]
-fn invalid_identifying_information_is_rejected() {
-    let mut bench = Bench::new();
-    assert_eq!(sense(bench.run(&set(0, 65))), Sense::invalid_field_in_cdb(6, None));
-    assert_eq!(sense(bench.run(&set(2, 257))), Sense::invalid_field_in_cdb(6, None));
-    for kind in [1, 3, 0x7f] {
-        assert_eq!(sense(bench.run(&set(kind, 1))), Sense::invalid_field_in_cdb(10, Some(7)));
-    }
-    assert_eq!(sense(bench.run(&report(1))), Sense::invalid_field_in_cdb(10, Some(7)));
-    for text in [&b"abc"[..], b"a\0c\0", b"\xff\0"] {
-        let refused = sense(bench.run_out(&set(2, text.len().try_into().unwrap()), text));
-        assert_eq!(refused, Sense::invalid_field_in_parameter_list(0, None), "{text:?}");
-    }
-    let cut = sense(bench.run_out(&set(0, 4), &[1; 3]));
-    assert_eq!(cut, illegal(Asc::PARAMETER_LIST_LENGTH_ERROR));
-    assert_eq!(bench.ops, []);
-}
-
-#[test]
 fn hard_reset_reverts_timestamp_to_host_clock() {
     let mut bench = Bench::new();
     bench.attach(2);

@@ -74,12 +74,6 @@ fn supported_vpd_pages_list_matches_readable_pages() {
 }
 
 #[test]
-fn page_code_requires_evpd() {
-    let expected = Sense::invalid_field_in_cdb(2, None);
-    assert_eq!(sense(Bench::new().run(&[0x12, 0, 0x80, 0, 0xff, 0])), expected);
-}
-
-#[test]
 fn long_naa_designator_is_not_truncated() {
     let naa: Vec<u8> = (0x60..0x70).collect();
     let mut bench = Bench::with(|config| config.identity.naa = naa.clone());

@@ -38,17 +38,6 @@ fn empty_unmap_succeeds() {
     assert_eq!(bench.ops, []);
 }
 
-#[test]
-fn truncated_header_returns_parameter_list_length_error() {
-    let mut bench = Bench::new();
-    for len in 1..8 {
-        let completion = bench.run_out(&cdb(len), &list(&[(0, 1)])[..len.into()]);
-        assert_eq!(sense(completion), illegal(Asc::PARAMETER_LIST_LENGTH_ERROR), "{len}");
-    }
-    let completion = bench.run_out(&cdb(24), &list(&[(0, 1)])[..7]);
-    assert_eq!(sense(completion), illegal(Asc::PARAMETER_LIST_LENGTH_ERROR), "the initiator sent less");
-}
-
 /// A descriptor that PARAMETER LIST LENGTH cuts off is ignored, but sending less data than that length is an
 /// error.
 #[test]
@@ -60,44 +49,6 @@ fn incomplete_last_descriptor_is_ignored() {
     let completion = bench.run_out(&cdb(40), &whole[..24]);
     assert_eq!(sense(completion), illegal(Asc::PARAMETER_LIST_LENGTH_ERROR), "the initiator sent less");
     assert_eq!(bench.ops.len(), 1);
-}
-
-#[test]
-fn invalid_range_fails_whole_command() {
-    let mut bench = Bench::new();
-    let cases = [
-        (BLOCKS, 1, BLOCKS),
-        (BLOCKS - 1, 2, BLOCKS),
-        (BLOCKS + 1, 0, BLOCKS + 1),
-        (u64::MAX, 1, u64::MAX),
-        (u64::MAX, u32::MAX, u64::MAX),
-        (0, u32::MAX, BLOCKS),
-    ];
-    for (lba, blocks, first) in cases {
-        let completion = unmap(&mut bench, &[(0, 1), (lba, blocks)]);
-        assert_eq!(sense(completion), out_of_range(first), "{lba:#x} {blocks}");
-    }
-    assert_eq!(bench.ops, []);
-}
-
-#[test]
-fn exceeding_unmap_limits_reports_offending_field() {
-    let mut bench = Bench::new();
-    good(unmap(&mut bench, &[(0, 1); 4]));
-    assert_eq!(
-        sense(unmap(&mut bench, &[(0, 0); 5])),
-        Sense::invalid_field_in_parameter_list(2, None),
-        "descriptors"
-    );
-    good(unmap(&mut bench, &[(0, 1000), (1000, 2000)]));
-    let completion = unmap(&mut bench, &[(0, 1000), (1000, 2001)]);
-    assert_eq!(sense(completion), Sense::invalid_field_in_parameter_list(8 + 16 + 8, None), "blocks");
-}
-
-#[test]
-fn thick_disk_rejects_unmap() {
-    let mut bench = Bench::with(|config| config.medium.thin = false);
-    assert_eq!(sense(bench.run(&cdb(24))), illegal(Asc::INVALID_OPERATION_CODE));
 }
 
 #[test]

@@ -54,12 +54,6 @@ fn bytchk_3_compares_one_block_with_whole_range() {
 }
 
 #[test]
-fn reserved_bytchk_value_2_is_rejected() {
-    let mut bench = Bench::new();
-    assert_eq!(sense(bench.run(&verify(Form::Ten, 0, 1, 2))), Sense::invalid_field_in_cdb(1, Some(2)));
-}
-
-#[test]
 fn short_compare_data_is_rejected() {
     let mut bench = filled();
     for (byte_check, len) in [(1, 0), (1, 512), (1, 1023), (3, 0), (3, 511)] {

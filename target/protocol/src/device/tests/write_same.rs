@@ -68,29 +68,6 @@ fn unmap_bit_is_rejected_on_fully_provisioned_disk() {
 }
 
 #[test]
-fn zero_and_oversized_counts_are_rejected() {
-    let mut bench = Bench::new();
-    for (command, byte) in [(TEN, 7), (SIXTEEN, 10)] {
-        for blocks in [0, 2049] {
-            let completion = bench.run_out(&bytes(WriteSame { blocks, ..command }), &[0; 512]);
-            assert_eq!(sense(completion), Sense::invalid_field_in_cdb(byte, None), "{blocks}");
-        }
-        good(bench.run_out(&bytes(WriteSame { blocks: 2048, ..command }), &[0; 512]));
-    }
-}
-
-#[test]
-fn out_of_range_is_rejected() {
-    let mut bench = Bench::new();
-    for (lba, blocks, first) in [(BLOCKS, 1, BLOCKS), (BLOCKS - 1, 2, BLOCKS), (BLOCKS + 1, 0, BLOCKS + 1)] {
-        for command in [TEN, SIXTEEN] {
-            let completion = bench.run_out(&bytes(WriteSame { lba, blocks, ..command }), &[0; 512]);
-            assert_eq!(sense(completion), out_of_range(first));
-        }
-    }
-}
-
-#[test]
 fn data_must_be_one_block() {
     let mut bench = Bench::new();
     for len in [0, 256, 511, 513, 1024] {

@@ -28,9 +28,9 @@ use lunkeep_common::scsi::persistent::{Key, OutAction, ReservationType};
 use rustc_hash::FxHashSet;
 
 use super::LogicalUnit;
+use crate::device::attachment::is_random;
 use crate::device::nexus::Nexus;
 use crate::device::reservation::{PrOut, Record};
-use crate::device::scan;
 use crate::device::step::NexusId;
 use crate::limits::REGISTRATIONS_MAX;
 
@@ -111,7 +111,7 @@ impl LogicalUnit {
         let Some(key) = out.plain_registration() else { return false };
         // QEMU's ISID is random. Other initiators are exempt, because a multipath host need not read the keys on
         // each of its paths.
-        if self.nexuses.get(&id).is_some_and(|attached| !scan::is_random(attached.isid)) {
+        if self.nexuses.get(&id).is_some_and(|attached| !is_random(attached.isid)) {
             return false;
         }
         let mut preempted = self.migrations.preempted.iter();

@@ -38,8 +38,9 @@ fn command_line_flags_override_ceph_args_variable() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn objects_and_attributes_are_stored() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     let client = lab.client();
     assert!(client.read("o", 0, 1).unwrap_err().is_not_found());
     assert!(client.xattrs("o").unwrap_err().is_not_found());
@@ -54,8 +55,9 @@ fn objects_and_attributes_are_stored() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn concurrent_compare_and_swaps_do_not_lose_updates() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     let client = lab.client();
     assert!(client.replace("o", Some(0), 1, b"", &[]).unwrap_err().is_not_found());
     assert!(client.replace("o", None, 0, b"longer than the rest", &[]).unwrap());
@@ -78,8 +80,9 @@ fn concurrent_compare_and_swaps_do_not_lose_updates() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn object_watch_receives_notifications_until_dropped() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     let (client, (sender, notified)) = (lab.client(), mpsc::channel());
     assert!(client.watch("o", || ()).unwrap_err().is_not_found());
     client.write("o", 0, b"x").unwrap();
@@ -99,8 +102,9 @@ fn object_watch_receives_notifications_until_dropped() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn takeover_fences_old_owner() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     let (a, b) = (lab.client(), lab.client());
     a.create_image("disk", 8 * MIB).unwrap();
     a.write("o", 0, b"x").unwrap();
@@ -135,8 +139,9 @@ fn takeover_fences_old_owner() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn full_pool_and_monitor_outage_cause_recoverable_errors() {
-    let Some(lab) = Lab::own() else { return };
+    let lab = Lab::own();
     let (client, other) = (lab.client(), lab.client());
     client.create_image("disk", 64 * MIB).unwrap();
     let image = client.open_image("disk", 512, false).unwrap();

@@ -44,8 +44,9 @@ fn runs(image: &Image, mut offset: u64) -> Vec<(BlockStatus, u64)> {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn dropping_an_image_completes_its_writes() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     let client = lab.client();
     assert!(client.open_image("disk", 512, false).unwrap_err().is_not_found());
     assert!(client.create_image("disk", 2 * OBJECT).unwrap() && !client.create_image("disk", MIB).unwrap());
@@ -68,8 +69,9 @@ fn dropping_an_image_completes_its_writes() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn unmapped_ranges_read_as_zero() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     let (image, mut expected) = (create(&lab, "--size 16M"), pattern(4 * OBJECT));
     write(&image, 0, &expected);
     lab.tool("rbd", "snap create ~/disk@base");
@@ -89,8 +91,9 @@ fn unmapped_ranges_read_as_zero() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn compare_and_write_works_across_object_boundaries() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     let (image, mut content) = (create(&lab, "--size 12M"), vec![0; 12 << 20]);
     // The first two ranges cover objects that do not exist.
     let ranges =
@@ -117,13 +120,14 @@ fn compare_and_write_works_across_object_boundaries() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn block_status_finds_all_data() {
     const SIZE: u64 = 1100 * MIB + 512;
     let striped = "--stripe-unit 64K --stripe-count 2";
     for (options, period) in
         [("--object-size 4M", OBJECT), ("--image-feature layering", OBJECT), (striped, 2 * OBJECT)]
     {
-        let Some(lab) = Lab::shared() else { return };
+        let lab = Lab::shared();
         let image = create(&lab, &format!("--size {SIZE}B {options}"));
         assert_eq!(image.has_exclusive_lock(), !options.contains("layering"));
         for offset in [2 * period + (68 << 10), 3 * period, SIZE - 512] {
@@ -155,8 +159,9 @@ fn block_status_finds_all_data() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn block_status_of_read_only_lun_leaves_exclusive_lock_free() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     let image = create(&lab, "--size 8M");
     write(&image, OBJECT, &[1; 512]);
     let id = image.id();
@@ -167,8 +172,9 @@ fn block_status_of_read_only_lun_leaves_exclusive_lock_free() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn snapshots_are_listed_and_image_grows_but_cannot_shrink() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     let image = create(&lab, "--size 1000100B");
     assert_eq!(image.geometry().size, 999_936);
     image.acquire_lock().unwrap();
@@ -194,8 +200,9 @@ fn snapshots_are_listed_and_image_grows_but_cannot_shrink() {
 /// librbd can return zeros without contacting an OSD, so such a read does not show that the client is still
 /// unfenced. Neither does any read from a clone or from replica OSDs.
 #[test]
+#[ignore = "system tier"]
 fn zero_filled_read_is_not_assumed_to_come_from_an_osd() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     let probe = |name| {
         let client = lab.client();
         Probe::new(client.clone(), client.open_image(name, 512, true).unwrap().into(), true)
@@ -219,8 +226,9 @@ fn zero_filled_read_is_not_assumed_to_come_from_an_osd() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn open_image_notices_change_of_read_from_replica_policy() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     let image = std::sync::Arc::new(create(&lab, "--size 1M"));
     let probe = Probe::new(lab.client(), image.clone(), true);
     let needs_probe = || !probe.is_from_osds(0, &[1; 512]);
@@ -237,8 +245,9 @@ fn open_image_notices_change_of_read_from_replica_policy() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn open_fails_if_image_config_enables_rbd_cache() {
-    let Some(lab) = Lab::shared() else { return };
+    let lab = Lab::shared();
     drop(create(&lab, "--size 1M"));
     lab.tool("rbd", "config image set ~/disk rbd_cache true");
     let error = lab.client().open_image("disk", 512, false).unwrap_err();

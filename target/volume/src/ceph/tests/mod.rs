@@ -1,4 +1,4 @@
-//! Tests of this module. Most need a cluster: `tests/run --only ceph` runs them, with `LUNKEEP_CEPH` set.
+//! Tests of this module. Most need a cluster: `tests/run --system` runs them, with `LUNKEEP_CEPH` set.
 
 mod client;
 mod image;
@@ -20,12 +20,10 @@ struct Lab {
 }
 
 /// The directory of the shared cluster.
-fn cluster() -> Option<PathBuf> {
-    let dir = std::env::var_os("LUNKEEP_CEPH");
-    if dir.is_none() {
-        println!("skipped: LUNKEEP_CEPH is not set; tests/run --only ceph starts a cluster");
-    }
-    dir.map(PathBuf::from)
+fn cluster() -> PathBuf {
+    std::env::var_os("LUNKEEP_CEPH")
+        .expect("LUNKEEP_CEPH is not set; tests/run --system starts a cluster")
+        .into()
 }
 
 fn succeed(command: &mut Command) -> Vec<u8> {
@@ -45,17 +43,16 @@ fn eventually(mut condition: impl FnMut() -> bool) {
 }
 
 impl Lab {
-    fn shared() -> Option<Self> {
-        Some(Self { dir: cluster()?, namespace: String::new(), own: None }.with_namespace())
+    fn shared() -> Self {
+        Self { dir: cluster(), namespace: String::new(), own: None }.with_namespace()
     }
 
     /// Starts a private cluster, for a test that stops or fills it.
-    fn own() -> Option<Self> {
-        cluster()?;
+    fn own() -> Self {
         let own = tempfile::tempdir().unwrap();
         let lab = Self { dir: own.path().join("ceph"), namespace: String::new(), own: Some(own) };
         lab.script(&["up"]);
-        Some(lab.with_namespace())
+        lab.with_namespace()
     }
 
     fn with_namespace(mut self) -> Self {

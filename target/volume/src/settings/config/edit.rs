@@ -50,13 +50,8 @@ pub struct Editor {
 }
 
 impl Editor {
-    /// Opens and parses the file. Fails unless it is valid and can be replaced.
+    /// Opens and parses the file. Fails unless it is valid.
     pub fn open(path: &Path, allow_short_secrets: bool) -> Result<(Self, ServeSpec), EditError> {
-        let place = place_of(path)?;
-        for needed in [&place, folder_of(&place)] {
-            access(needed, Access::WRITE_OK)
-                .map_err(|source| EditError::NotWritable { path: needed.into(), source })?;
-        }
         let original = std::fs::read(path).map_err(at(path))?;
         let text = encoding::decode(&original).map_err(at(path))?;
         let read = parse(path, &text, allow_short_secrets)?;
@@ -71,6 +66,16 @@ impl Editor {
             },
             read,
         ))
+    }
+
+    /// Fails unless the file can be replaced.
+    pub fn check_writable(&self) -> Result<(), EditError> {
+        let place = place_of(&self.path)?;
+        for needed in [&place, folder_of(&place)] {
+            access(needed, Access::WRITE_OK)
+                .map_err(|source| EditError::NotWritable { path: needed.into(), source })?;
+        }
+        Ok(())
     }
 
     /// Parses the edited text.
@@ -198,6 +203,10 @@ impl Editor {
         }
         if old.one_port_per_name != new.one_port_per_name {
             let (key, value) = write::one_port_per_name(new);
+            set(table, key, value);
+        }
+        if old.read_only_luns != new.read_only_luns {
+            let (key, value) = write::read_only_luns(new);
             set(table, key, value);
         }
         removed.into_iter().for_each(|table| self.keep_comments(Some(table)));

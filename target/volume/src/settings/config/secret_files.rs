@@ -3,6 +3,7 @@
 //!
 //! A file is never rewritten, so the old configuration stays valid until the new one replaces it.
 
+use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -69,6 +70,11 @@ impl<'a> SecretFiles<'a> {
             && path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
     }
 
+    /// Whether the configuration names a file that [`Self::write`] has yet to create.
+    pub fn has_new(&self) -> bool {
+        !self.new.is_empty()
+    }
+
     /// Makes the new files durable.
     pub fn write(&self) -> Result<(), EditError> {
         if self.new.is_empty() {
@@ -97,7 +103,7 @@ impl<'a> SecretFiles<'a> {
 
     /// Removes the generated secret files that the newly saved configuration, `after`, no longer refers to.
     pub fn remove_unused(&self, after: &ServeSpec) {
-        let files = |spec: &ServeSpec| -> Vec<PathBuf> {
+        let files = |spec: &ServeSpec| -> BTreeSet<PathBuf> {
             let file = |credential: &Credential| match &credential.secret.origin {
                 Origin::File(path) => Some(real_name(path)),
                 _ => None,

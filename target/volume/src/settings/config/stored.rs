@@ -21,7 +21,11 @@ pub(crate) fn access(rules: &AccessRules, secret: &mut NameSecret<'_>) -> Vec<(&
     if rules.has_rule() {
         write::access(rules, secret)
     } else {
-        vec![("allow_from", write::list(THIS_HOST)), write::one_port_per_name(rules)]
+        vec![
+            ("allow_from", write::list(THIS_HOST)),
+            write::one_port_per_name(rules),
+            write::read_only_luns(rules),
+        ]
     }
 }
 

@@ -223,12 +223,15 @@ pub struct Target {
     #[serde(default)]
     pub initiator: Vec<At<Initiator>>,
     /// What a login gets that matches no entry: `"allow"`, `"read-only"` or `"deny"`.
-    /// Default: `"deny"` with an entry, else `"allow"` with `chap` or `allow_from`, else only this host.
+    /// Default: `"deny"` with an entry, else `"allow"` with `chap` or `allow_from`, else only the server's user and root.
     pub others: Option<At<String>>,
     /// Make all logins of an initiator name one port, so that a [QEMU guest](../operating/qemu.md#keep-a-reservation)
     /// keeps its registration. Default: `false`.
     #[serde(default)]
     pub one_port_per_name: bool,
+    /// The LUNs that nobody may write through this target, although another target
+    /// [exports the same disk](../operating/luns.md#share-a-disk) writable: `[1, 2]`.
+    pub read_only_luns: Option<At<Vec<u16>>>,
     /// The keys that it offers at login.
     pub login: Option<At<LoginKeys>>,
     /// If present, only these addresses may log in or discover the target: `["192.0.2.0/24", "2001:db8::7"]`.

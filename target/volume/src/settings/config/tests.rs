@@ -149,7 +149,7 @@ fn missing_or_oversized_file_is_reported() {
 
 #[test]
 fn truncated_input_does_not_panic() {
-    let stride = if std::env::var_os("LUNKEEP_FULL").is_some() { 1 } else { 7 };
+    let stride = if std::env::var_os("LUNKEEP_TIER").is_some_and(|tier| tier == "long") { 1 } else { 7 };
     for file in fixtures("good").iter().chain(&fixtures("bad")) {
         let text = std::fs::read_to_string(file).unwrap();
         for end in (0..text.len()).step_by(stride).filter(|&end| text.is_char_boundary(end)) {

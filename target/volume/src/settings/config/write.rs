@@ -34,7 +34,12 @@ pub fn access(rules: &AccessRules, secret: &mut NameSecret<'_>) -> Vec<(&'static
         ("others", others),
         ("allow_from", list(rules.sources.to_strings())),
         one_port_per_name(rules),
+        read_only_luns(rules),
     ]
+}
+
+pub(super) fn read_only_luns(rules: &AccessRules) -> (&'static str, Option<Value>) {
+    ("read_only_luns", list(rules.read_only_luns.iter().map(|number| i64::from(*number))))
 }
 
 pub(super) fn one_port_per_name(rules: &AccessRules) -> (&'static str, Option<Value>) {

@@ -29,9 +29,9 @@ fn describe(plan: &Plan) -> Vec<String> {
     let mut all = Vec::new();
     all.extend(plan.removed_luns.iter().map(|lun| format!("-{}", short(lun.to_string()))));
     all.extend(plan.removed_targets.iter().map(|name| format!("-{}", short(name.to_string()))));
-    all.extend(plan.changed_targets.iter().map(|(name, _)| format!("~{}", short(name.to_string()))));
-    all.extend(plan.added_targets.iter().map(|(name, _)| format!("+{}", short(name.to_string()))));
-    all.extend(plan.added_luns.iter().map(|(lun, _)| format!("+{}", short(lun.to_string()))));
+    all.extend(plan.changed_targets.keys().map(|name| format!("~{}", short(name.to_string()))));
+    all.extend(plan.added_targets.keys().map(|name| format!("+{}", short(name.to_string()))));
+    all.extend(plan.added_luns.keys().map(|lun| format!("+{}", short(lun.to_string()))));
     all
 }
 
@@ -68,10 +68,19 @@ fn plan_contains_only_differences() {
 }
 
 #[test]
+fn export_that_takes_over_an_image_is_not_replaced() {
+    let old = spec(OLD);
+    let mut new = old.clone();
+    new.remove_luns(&"iqn.2026-11.org.example:a".parse().unwrap(), &[0]);
+    let plan = Plan::between(&old, &new, &|_, _| false).unwrap();
+    assert_eq!((describe(&plan), plan.updated_luns.len()), (vec!["-a/0".into()], 1));
+}
+
+#[test]
 fn plan_lists_added_removed_and_changed_targets() {
     let third = "[[target]]\nname = \"iqn.2026-11.org.example:c\"\nlun = [{ path = \"c.raw\" }, { same_as = \"iqn.2026-11.org.example:b/1\" }]\n";
     let with = format!("{OLD}{third}");
-    assert_eq!(describe(&between(OLD, &with).unwrap()), ["+c", "+c/1"]);
+    assert_eq!(describe(&between(OLD, &with).unwrap()), ["+c", "+c/0", "+c/1"]);
     assert_eq!(describe(&between(&with, OLD).unwrap()), ["-c"]);
     let named = OLD.replacen("lun = [", "alias = \"x\"\nlun = [", 1);
     assert_eq!(describe(&between(OLD, &named).unwrap()), ["~a"]);

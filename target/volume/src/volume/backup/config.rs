@@ -207,6 +207,9 @@ pub(super) fn keep_only(document: &mut DocumentMut, disks: &[&SavedDisk]) {
         luns.retain(is_kept);
         let numbers = luns.iter().map(number_of).collect();
         tables(target, "initiator").for_each(|entry| restrict(entry, &numbers));
+        if let Some(protected) = target.get_mut("read_only_luns").and_then(Item::as_array_mut) {
+            protected.retain(|lun| lun.as_integer().is_some_and(|number| numbers.contains(&number)));
+        }
     }
     targets.retain(|target| {
         target.get("lun").and_then(Item::as_array_of_tables).is_some_and(|it| !it.is_empty())

@@ -61,7 +61,7 @@ pub enum BackupError {
     StillServed(String),
     #[error(
         "LUN {lun} is not a VHDX, VHD, raw or qcow2 file, which could be replaced in one step. Stop serving it, and \
-         write {} to it with `image convert`",
+         write {} to it with `image convert`, or with `qemu-img convert -n -O raw` if it is a device or an NBD export",
         saved.display()
     )]
     NotAFile { lun: String, saved: PathBuf },
@@ -94,8 +94,6 @@ pub enum BackupError {
     Unlinked { lun: String, path: PathBuf },
     #[error("{} now belongs to another disk; rename that, or restore with --to and --only", .0.display())]
     Taken(PathBuf),
-    #[error("{} has reservations, so hosts may still use it. Stop them, and restore it with --force", .0.display())]
-    Reserved(PathBuf),
     #[error("{0}; raise the limit of open files (LimitNOFILE, --ulimit nofile, ulimit -n)")]
     OpenFiles(Box<Self>),
     #[error("interrupted")]

@@ -20,6 +20,7 @@ use super::manifest::{Manifest, SavedLun, Shape};
 use super::restore::{self, Fencing};
 use super::verify::Checker;
 use super::{Observer, golden, image, names};
+use crate::backend::file::host_file::mark;
 use crate::backend::file::new_file::{Existing, NewFile, folder_of};
 use crate::backend::file::{HostFile, ParentFolders, host_children};
 use crate::backend::qemu::create_qcow2;
@@ -187,6 +188,9 @@ impl<'a> Choice<'a> {
             return Err(BackupError::Moved { lun, now });
         }
         let served = all_served.iter().find(|disk| disk.naa == self.lun.disk.state.naa);
+        if served.is_none() && self.image.exists() && self.state().is_some() {
+            return Ok(self);
+        }
         match (self.format().map(|_| self.original(served)), served) {
             (Some(Some((original, folder))), _) => {
                 Err(BackupError::OriginalExists { lun, original, state: [folder, beside(&self.image)] })
@@ -301,8 +305,8 @@ impl<'a> Choice<'a> {
             path.exists().then(|| HostFile::open(&path, Access::ReadWrite)).transpose().map_err(named)?;
         let old = old.map(Arc::new);
         // Read the reservations under the lock, which keeps a server from adding any.
-        if !force && state.has_registrations() {
-            return Err(BackupError::Reserved(path));
+        if !force && state.is_reserved() {
+            return Err(named(VolumeError::Reserved(path)));
         }
         refuse_pending(&path).map_err(named)?;
         if let Some(file) = &old {
@@ -323,6 +327,7 @@ impl<'a> Choice<'a> {
         kept.map_err(at(&path))?;
         let image = formats::record(format, &new.file()).map_err(at(&path))?;
         let _locked = new.file();
+        state.replace_content()?;
         new.commit(if old.is_some() { Existing::Replace } else { Existing::Keep }).map_err(named)?;
         state.keep_image(&image)?;
         Ok(Placed { path, is_recreated: false, former_parent })
@@ -348,7 +353,11 @@ impl<'a> Choice<'a> {
     fn state(&self) -> Option<StoredState> {
         self.own_state(&beside(&self.image)).or_else(|| {
             let state = self.own_state(&self.newest().disk.state_directory);
-            state.filter(|state| self.image == Path::new(&state.identity.image))
+            // A container knows the file under another name.
+            let mark = mark::read(&self.image).ok().flatten().filter(|mark| !mark.is_copy);
+            let is_marked =
+                |state: &StoredState| mark.as_ref().is_some_and(|mark| mark.naa == state.identity.naa);
+            state.filter(|state| self.image == Path::new(&state.identity.image) || is_marked(state))
         })
     }
 

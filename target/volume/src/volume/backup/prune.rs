@@ -124,9 +124,7 @@ fn check_unused(directory: &Directory, removed: &BTreeSet<u64>) -> Result<(), Ba
         // Skip the checks for a damaged image, since no child image could use it as a parent.
         let Ok(id) = host_children::identity_at(path, Format::Vhdx) else { continue };
         let children = dependents.protect_children(path, Format::Vhdx, id, &own);
-        children
-            .map_err(|error| format!("nothing was removed: {error}{}", error.advice()))
-            .map_err(at(path))?;
+        children.map_err(|error| error.against_removal().about("nothing was removed")).map_err(at(path))?;
         if let Err(in_use @ HostFileError::InUse { .. }) = HostFile::open(path, Access::ReadWrite) {
             return Err(named(in_use));
         }

@@ -138,7 +138,10 @@ fn leftovers(lun: &PreparedLun) -> Vec<PathBuf> {
 /// Checks that `lun` can be detached from its parents, assuming that the snapshots taken for backups are
 /// deleted first. `volume` describes the LUN's files.
 pub fn may_detach(lun: &PreparedLun, parents: &ParentFolders, volume: &Volume) -> Result<(), VolumeError> {
-    let mut names = volume.chain.iter().map(|file| name_of(&volume.image, file));
+    // A golden image may be named like a snapshot.
+    let snapshot_name =
+        |file: &PathBuf| name_of(&volume.image, file).filter(|name| volume.catalog.entry(name).is_some());
+    let mut names = volume.chain.iter().map(snapshot_name);
     match names.find(|name| !name.as_deref().is_some_and(is_backup)) {
         None => return Err(VolumeError::NoParent(volume.image.clone())),
         Some(Some(name)) => return Err(VolumeError::HasSnapshot(name)),

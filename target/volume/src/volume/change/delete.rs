@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_host::access::can_make_files_in;
 use pathdiff::diff_paths;
 
 use super::own_files::{OwnFiles, refuse_protected};
@@ -12,7 +13,6 @@ use crate::image::{Access, Disk as _, DiskFormat, QemuFormat};
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::folder_of;
 use crate::store::claims::ImageId;
-use crate::store::files::can_make_files_in;
 use crate::store::lun_folder::relocation::former_names;
 use crate::store::snapshots::Catalog;
 use crate::store::{LunFolder, Naa, StateLocation};
@@ -50,7 +50,7 @@ impl Delete {
         }
         own.paths().iter().try_for_each(|file| refuse_protected(file))?;
         can_make_files_in(folder_of(image)).map_err(at(folder_of(image)))?;
-        let mut others: Vec<_> = own.snapshot_files().collect();
+        let mut others: Vec<_> = own.snapshot_files().filter(|file| !own.unrecorded.contains(file)).collect();
         if own.format == DiskFormat::Qemu(QemuFormat::Vmdk) {
             let names = extent_names(&*file).map_err(at(image))?;
             let mut descriptors = host_children::descriptors(folder_of(image)).map_err(at(image))?;

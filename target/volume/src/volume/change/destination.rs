@@ -169,7 +169,7 @@ impl Destination {
                 Err(NotReplaced { error, .. }) => return (None, Err(error.not_served(None))),
             };
             before.file.iter().for_each(|old| self.file.inherit_cache_id(old));
-            if let Some(record) = lun.unit.reservations.store.unflushed() {
+            if let Some(record) = lun.unit.reservations.store.attachments() {
                 record.move_cache(write_cache_of(&*disk).as_ref());
             }
             lun.disk.keep_discard_zeroes();

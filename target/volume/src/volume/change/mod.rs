@@ -15,5 +15,6 @@ pub mod rename;
 pub mod snapshots;
 #[cfg(feature = "cli")]
 pub mod state;
+pub mod unserved;
 #[cfg(feature = "cli")]
 pub mod writable;

@@ -9,8 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use twox_hash::XxHash64;
-
 use super::names::{SameFile, check_unmodified, stale_name};
 use crate::backend::ejected::SinceEject;
 use crate::backend::file::{HostFile, ParentFolders};
@@ -19,15 +17,13 @@ use crate::image::chain::{self, Member};
 use crate::image::{Access, BlockFile, Disk, Format};
 use crate::settings::paths::is_remote;
 use crate::settings::spec::LunSpec;
-use crate::store::LunFolder;
 use crate::volume::create::child::{self, Current, NotReplaced};
 use crate::volume::error::{VolumeError, at};
 use crate::volume::host::environment;
 use crate::volume::images::{self, ImageError, OpenImage};
 use crate::volume::lun::{LunImage, PreparedLun};
-use crate::volume::open::recovery::recover;
-use crate::volume::open::{Context, admit_medium, interrupted, sector_size};
-use crate::volume::rules::dependents::{Dependents, record_chain};
+use crate::volume::open::{Context, admit_medium, medium};
+use crate::volume::rules::dependents::Dependents;
 
 /// How long a change waits for I/O to drain. New I/O is held meanwhile.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,6 +44,15 @@ pub fn writable(lun: &PreparedLun) -> Result<(LunImage<Format>, Arc<HostFile>), 
 pub(crate) fn named<F>(image: &LunImage<F>, file: &HostFile) -> Result<(), VolumeError> {
     let path = &image.spec.path;
     if file.is_at(path) && !path.is_symlink() { Ok(()) } else { Err(VolumeError::Replaced(path.clone())) }
+}
+
+/// Fails if the LUN's file has lost its path.
+pub fn refuse_displaced(lun: &PreparedLun) -> Result<(), VolumeError> {
+    let LunImage { spec, file, .. } = lun.image().clone();
+    if file.is_some_and(|file| !file.is_device() && !file.is_at(&spec.path)) {
+        return Err(VolumeError::Replaced(spec.path));
+    }
+    Ok(())
 }
 
 /// Pauses the LUN's I/O and calls `work` to replace the disk. `work` must flush the disk. To shorten the
@@ -292,6 +297,31 @@ pub enum Loadable {
     Other(LunSpec, OpenImage),
 }
 
+impl Loadable {
+    /// How the medium is opened, unless that stays as it is.
+    pub const fn spec(&self) -> Option<&LunSpec> {
+        match self {
+            Self::Same => None,
+            Self::Again(spec, _) | Self::Other(spec, _) => Some(spec),
+        }
+    }
+}
+
+/// Checks what can be checked about the medium `wanted` without changing a file. Blocks.
+pub fn may_insert(
+    lun: &PreparedLun,
+    parents: &Arc<ParentFolders>,
+    wanted: LunSpec,
+    context: &Context,
+) -> Result<(), VolumeError> {
+    let spec = resolve(lun, wanted, true)?;
+    let file = lun.image().file.clone();
+    if file.is_some_and(|file| file.is_at(&spec.path)) {
+        return Ok(());
+    }
+    medium::check(lun, parents, spec, context)
+}
+
 /// Finds the medium to load: `wanted`, or else the ejected image.
 ///
 /// # Errors
@@ -395,7 +425,16 @@ pub fn load(lun: &PreparedLun, parents: &Arc<ParentFolders>, found: Loadable) ->
     match found {
         Loadable::Same => Ok(()),
         Loadable::Again(spec, context) => reopen(lun, &context, parents, spec),
-        Loadable::Other(spec, open) => insert(lun, spec, open),
+        Loadable::Other(spec, open) => {
+            medium::insert(lun, spec, open)?;
+            // The insertion has recorded a change of content, so the next start must not record it again.
+            if let Some(file) = &lun.image().file
+                && file.was_replaced()
+            {
+                drop(file.acknowledge_replacement());
+            }
+            Ok(())
+        }
     }
 }
 
@@ -503,53 +542,8 @@ fn open_other(
     spec: LunSpec,
     context: &Context,
 ) -> Result<Loadable, VolumeError> {
-    let (access, path) = (images::access_of(&spec), &spec.path);
-    interrupted::recover(path, &context.state)?;
-    recover(path, parents)?;
-    let file = images::lock(&spec, |_| admit_medium(lun, &spec, context))?;
-    // Use the inserted image's state directory only to look up its format and sector size. The LUN keeps
-    // using its own state.
-    let stored = LunFolder::inspect(&context.state, path, Access::ReadOnly)?;
-    let spec = if stored.is_some() { sector_size::resolve(&spec, stored.as_ref()) } else { spec };
-    let before = stored.and_then(|it| it.image);
-    let mut dependents = Dependents::default();
-    let open = images::as_before(&spec, before.as_ref(), &file).and_then(|spec| {
-        images::admit(&spec, &file, &mut dependents, false)?;
-        images::open_file(&spec, file, access, parents)
-    });
-    let open = open?;
-    images::verify(&open, parents)?;
-    dependents.forget_gone().inspect(|warning| tracing::warn!("{warning}"));
-    record_chain(&open.file, open.disk.chain_depth(), open.format, parents);
-    Ok(Loadable::Other(LunSpec { format: Some(open.format), ..spec }, open))
-}
-
-/// Replaces the current image with `open`.
-///
-/// # Errors
-/// Fails if I/O does not drain; the old image then stays.
-fn insert(lun: &PreparedLun, spec: LunSpec, open: OpenImage) -> Result<(), VolumeError> {
-    let (format, file) = (open.format, open.file);
-    let medium_id = if lun.is_own_image(&spec) { 0 } else { medium_id(&file) };
-    let work = |old: Option<Arc<dyn Disk>>| {
-        if let Some(Err(error)) = old.map(|old| old.close()) {
-            tracing::error!(%error, "cannot close the image that was ejected");
-        }
-        (Some(open.disk), Ok::<_, VolumeError>(()))
-    };
-    lun.disk.replace(DRAIN_TIMEOUT, work)?;
-    lun.disk.set_medium_id(medium_id);
-    lun.set_image(LunImage { spec, format, file: Some(file) });
-    lun.keep_image();
-    Ok(())
-}
-
-/// Identifies a file wherever it is moved, and a block device by its path.
-fn medium_id(file: &HostFile) -> u64 {
-    match file.id().filter(|_| !file.is_device()) {
-        Some(id) => XxHash64::oneshot(id.inode, &id.born.unwrap_or(0).to_le_bytes()),
-        None => XxHash64::oneshot(0, file.path().as_os_str().as_encoded_bytes()),
-    }
+    let (spec, open) = medium::open(lun, parents, spec, context)?;
+    Ok(Loadable::Other(spec, open))
 }
 
 #[cfg(test)]

@@ -22,6 +22,8 @@ pub(super) struct OwnFiles {
     pub(super) format: DiskFormat,
     /// Oldest first.
     pub(super) snapshots: Vec<String>,
+    /// The files of those snapshots that only their names tie to the disk.
+    pub(super) unrecorded: Vec<PathBuf>,
     /// The image of which the disk is a clone, and the key of that image's records.
     pub(super) golden: Option<(PathBuf, String)>,
 }
@@ -46,7 +48,7 @@ impl OwnFiles {
         let file = loaded.file.clone().ok_or_else(|| VolumeError::Closed(image.clone()))?;
         online::named(&loaded, &file)?;
         let chain: Vec<_> = lun.files(parents).iter().skip(1).map(|file| file.path().to_owned()).collect();
-        let mut own = Self { image, format, snapshots: Vec::new(), golden: None };
+        let mut own = Self { image, format, snapshots: Vec::new(), unrecorded: Vec::new(), golden: None };
         let mut key = chain.first().map(|parent| overlay_key(parent));
         let mut golden = chain.first();
         if let Some(format) = own.differencing() {
@@ -78,6 +80,8 @@ impl OwnFiles {
             };
             own.snapshots =
                 volume.catalog.snapshots.iter().map(|it| it.name.clone()).filter(is_own).collect();
+            let unrecorded = own.snapshots.iter().filter(|name| !volume.is_recorded(name));
+            own.unrecorded = unrecorded.map(|name| file_of(&own.image, name)).collect();
             let files = own.paths();
             golden = chain.iter().find(|parent| !files.contains(parent));
             key = golden.map(|it| host_children::identity_at(it, format).map_err(at(it))).transpose()?;

@@ -5,22 +5,27 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_host::access::can_make_files_in;
+
 use crate::backend::file::HostFile;
 use crate::backend::file::new_file::{Existing, NewFile};
 use crate::image::{Disk, DiskFormat};
+use crate::refusal::{Code, Refusal};
 use crate::settings::paths::{folder_of, is_remote, real_name};
 use crate::settings::spec::LunSpec;
 use crate::store::claims::ImageId;
-use crate::store::files::can_make_files_in;
+use crate::store::lun_folder::refuse_reserved_name;
 use crate::store::lun_folder::relocation::{self, Failure, Kind, Relocation};
 use crate::store::snapshots::Catalog;
 use crate::store::{Files as _, HostFiles, StateLocation, StoreError};
 use crate::volume::create::child::NotReplaced;
+use crate::volume::error::PrepareError;
 use crate::volume::error::{MoveError, VolumeError, at};
 use crate::volume::formats;
 use crate::volume::images::OpenImage;
 use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::open::interrupted;
+use crate::volume::rules::mount_points;
 
 /// The configuration that names the LUN's image.
 pub trait Save {
@@ -31,8 +36,15 @@ pub trait Save {
     fn write(&self, is_moved: bool) -> io::Result<()>;
 }
 
+/// Fails if the file system that has held images at `to` is not mounted. It would hide a file that is created now.
+pub fn refuse_unmounted(to: &Path, state: &StateLocation) -> Result<(), Refusal> {
+    let Some(point) = mount_points::unmounted(to, state) else { return Ok(()) };
+    Err(Refusal::new(Code::StateConflict, format!("{} is not mounted", point.display())).advise("mount it"))
+}
+
 /// Checks that `lun` can get the image name `to`, and returns that name's canonical form.
 pub fn destination(lun: &PreparedLun, to: &Path) -> Result<PathBuf, VolumeError> {
+    refuse_reserved_name(&real_name(to)).map_err(PrepareError::Name)?;
     if lun.is_rbd() || is_remote(to) {
         return Err(MoveError::NotAFile(if lun.is_rbd() { lun.path.clone() } else { to.into() }).into());
     }

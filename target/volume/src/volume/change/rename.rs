@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_host::replace::rename_new;
 use pathdiff::diff_paths;
 
 use super::online::{self, Rollback};
@@ -19,7 +20,6 @@ use crate::settings::paths::folder_of;
 use crate::store::StateLocation;
 use crate::store::lun_folder::relocation::{Kind, Renaming};
 use crate::store::lun_folder::with_suffix;
-use crate::store::replace::rename_new;
 use crate::store::snapshots::{Catalog, file_of};
 use crate::volume::create::child::NotReplaced;
 use crate::volume::error::{MoveError, VolumeError, at};

@@ -17,11 +17,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use crate::backend::MergingDisk;
+use crate::backend::file::host_file::mark;
 use crate::backend::file::{ParentFolders, host_children};
 use crate::image::{Disk as _, Format};
+use crate::store::Naa;
 use crate::store::snapshots::{Action, Catalog, Entry, Pending, file_of, name_of};
 use crate::volume::error::VolumeError;
 use crate::volume::lun::{LunImage, PreparedLun};
+use crate::volume::rules::dependents;
 
 /// A served image with its parents and snapshots.
 pub struct Volume {
@@ -33,6 +36,7 @@ pub struct Volume {
     /// `chain`.
     depth: usize,
     pub catalog: Catalog,
+    naa: Naa,
 }
 
 impl Volume {
@@ -54,7 +58,18 @@ impl Volume {
                 Err(error) => error.kind() != ErrorKind::NotFound,
             }
         });
-        for file in chain.iter().rev() {
+        // A golden image may be named like a snapshot of its clone. Only a clone has a record at its parent.
+        let is_golden = |file: &PathBuf| {
+            let is_recorded = |id| dependents::record_file(file, id, &image).exists();
+            let is_taken =
+                |name: String| catalog.entry(&name).is_some_and(|entry| entry.set != 0 || entry.deleting);
+            name_of(&image, file).is_some_and(|name| !is_taken(name))
+                && host_children::identity_at(file, format).is_ok_and(is_recorded)
+        };
+        let (own, shared) = chain.split_at(chain.iter().position(is_golden).unwrap_or(chain.len()));
+        catalog.snapshots.retain(|entry| entry.set != 0 || !shared.contains(&file_of(&image, &entry.name)));
+        // Earlier releases took snapshots without a catalog. See `is_recorded`.
+        for file in own.iter().rev() {
             let Some(name) = name_of(&image, file).filter(|name| catalog.entry(name).is_none()) else {
                 continue;
             };
@@ -65,7 +80,15 @@ impl Volume {
             let (identity, created) = (identity.to_string(), found.mtime().try_into().unwrap_or(0));
             catalog.snapshots.push(Entry { name, set: 0, luns: 1, created, identity, deleting: false });
         }
-        Ok(Self { image, format, chain, depth, catalog })
+        Ok(Self { image, format, chain, depth, catalog, naa: lun.folder.identity().naa })
+    }
+
+    /// Whether a record, and not only its name, shows that the file of the snapshot `name` belongs to this disk.
+    /// No other file is deleted or merged without `force`. Blocks.
+    pub fn is_recorded(&self, name: &str) -> bool {
+        let mark = || mark::read(&file_of(&self.image, name)).ok().flatten();
+        self.catalog.entry(name).is_some_and(|entry| entry.set != 0 || entry.deleting)
+            || mark().is_some_and(|mark| mark.naa == self.naa)
     }
 
     /// The file that a reset returns to.
@@ -75,7 +98,7 @@ impl Volume {
 
     /// The snapshot to revert to if the user does not name one.
     pub fn current(&self) -> Option<String> {
-        name_of(&self.image, self.base()?)
+        name_of(&self.image, self.base()?).filter(|name| self.catalog.entry(name).is_some())
     }
 }
 

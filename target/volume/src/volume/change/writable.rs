@@ -5,13 +5,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use lunkeep_host::access::can_write;
+
 use super::online::is_child;
 use crate::backend::file::ParentFolders;
 use crate::image::{Access, BlockFile, Disk as _, chain};
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::is_remote;
 use crate::settings::spec::LunSpec;
-use crate::store::files::can_write;
 use crate::store::{LunFolder, StateLocation};
 use crate::volume::error::{VolumeError, at};
 use crate::volume::images;

@@ -1,5 +1,6 @@
 //! Tracks newly created images, so that they can be removed if their LUN is not served.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -8,11 +9,13 @@ use crate::image::{Access, FileKey};
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
-use crate::store::StateLocation;
+use crate::store::lun_folder::{Keep, StoredState, Vacated, beside};
 use crate::store::snapshots::Catalog;
+use crate::store::{LunFolder, StateLocation, StoreError};
 use crate::volume::formats;
 use crate::volume::images::{self, ImageError};
 use crate::volume::rules::dependents;
+use crate::volume::space;
 
 /// An image that was created for a LUN.
 #[derive(Debug)]
@@ -24,6 +27,9 @@ pub struct CreatedImage {
     state: StateLocation,
     /// State directories that existed before the image was created, and so must not be removed with it.
     older: Vec<PathBuf>,
+    /// The state and the snapshot catalog of an earlier disk of its name, which it has displaced.
+    vacated: Vec<Vacated>,
+    earlier_catalog: Option<PathBuf>,
 }
 
 impl CreatedImage {
@@ -44,7 +50,15 @@ impl CreatedImage {
             None => images::create(lun, settings.physical_block)?,
         };
         let golden = golden.map(|golden| golden.path);
-        Ok(made.map(|key| Self { path, key, golden, state: state.clone(), older }))
+        Ok(made.map(|key| Self {
+            path,
+            key,
+            golden,
+            state: state.clone(),
+            older,
+            vacated: Vec::new(),
+            earlier_catalog: None,
+        }))
     }
 
     /// Whether nothing is at `path`, not even the state or snapshots of an earlier disk.
@@ -54,7 +68,25 @@ impl CreatedImage {
         places.all(|place| place.try_exists().is_ok_and(|exists| !exists))
     }
 
-    /// Deletes the unused image and the state directories created for it. Does nothing if another process has
+    /// Sets aside what an earlier disk has left under the image's name.
+    pub(crate) fn displace_earlier_disk(&mut self) -> Result<(), StoreError> {
+        self.earlier_catalog = Catalog::set_aside(&self.path)?;
+        let had_state = StoredState::at(&beside(&self.path)).is_some();
+        self.vacated = LunFolder::vacate_names(&self.state, &self.path, Keep::Last)?;
+        if had_state {
+            let kept = self.vacated.iter().find_map(|vacated| vacated.kept.as_ref());
+            let kept = kept.map(|folder| format!("; the earlier state is in {}", folder.display()));
+            tracing::warn!(
+                image = %self.path.display(),
+                "it was missing, so this is a new disk with a new identity and no reservations{}",
+                kept.unwrap_or_default()
+            );
+        }
+        Ok(())
+    }
+
+    /// Deletes the unused image and the state directories created for it, and puts back what it has displaced.
+    /// Does nothing if another process has
     /// opened the image.
     pub(crate) fn remove(&self) {
         let Ok(held) = HostFile::open(&self.path, Access::ReadWrite) else { return };
@@ -68,6 +100,13 @@ impl CreatedImage {
         {
             dependents::unrecord(golden, id, &self.path);
         }
+        for vacated in &self.vacated {
+            removed = removed.and(vacated.undo(&self.path).map_err(io::Error::other));
+        }
+        if let Some(catalog) = &self.earlier_catalog {
+            removed = removed.and(std::fs::rename(catalog, Catalog::path(&self.path)));
+        }
+        drop(std::fs::remove_file(space::reserve_of(&self.path)));
         for folder in states_of(&self.path, &self.state) {
             if folder.exists() && !self.older.contains(&folder) {
                 removed = removed.and(std::fs::remove_dir_all(folder));

@@ -30,7 +30,7 @@ pub fn check(spec: &ServeSpec, notes: &mut Vec<String>) -> Result<(), Vec<LunErr
     let parents = parents_of(spec).map_err(|error| vec![error.into()])?;
     let images = images_of(spec).map(|(slot, lun)| (place_of(&spec.targets[slot.target], slot.number), lun));
     let mut errors = Vec::new();
-    for (lun, error) in check_images(images, &spec.state, &parents, Seen::default()) {
+    for (lun, error) in check_images(images, Opener::new(&spec.state, &parents, Seen::default())) {
         if lun.optional {
             notes.push(format!("an optional LUN would not be served: {error}"));
         } else {
@@ -43,15 +43,12 @@ pub fn check(spec: &ServeSpec, notes: &mut Vec<String>) -> Result<(), Vec<LunErr
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-/// A dry run of opening `images`, which are pairs of LUN name and settings. `seen` holds the identifiers that
-/// other LUNs already use. The refusals of all LUNs that are not optional form one error.
+/// A dry run of opening `images`, which are pairs of LUN name and settings. The refusals
+/// of all LUNs that are not optional form one error.
 pub fn check_images<'a>(
     images: impl IntoIterator<Item = (String, &'a LunSettings)>,
-    state: &StateLocation,
-    parents: &Arc<ParentFolders>,
-    seen: Seen,
+    mut opener: Opener<'_>,
 ) -> Vec<(&'a LunSettings, LunError)> {
-    let mut opener = Opener::new(state, parents, seen);
     let mut held = Vec::new();
     let mut errors: Vec<(&LunSettings, LunError)> = Vec::new();
     for (place, lun) in images {

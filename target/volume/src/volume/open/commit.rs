@@ -8,21 +8,22 @@ use twox_hash::XxHash64;
 use parking_lot::Mutex;
 
 use super::inspect::Locks;
+use super::medium;
 use super::sector_size;
 use super::server_config::unit_config;
 use super::{Opener, log_close};
 use crate::backend::SwappableDisk;
-use crate::backend::file::{HostFile, ParentFolders};
+use crate::backend::file::{HostFile, HostFileError, ParentFolders};
 use crate::device::Properties;
 use crate::image::{BlockFile as _, Disk, DiskFormat, Format};
 use crate::settings::io::Cache;
 use crate::settings::lun::LunSettings;
-use crate::settings::paths::{real_name, state_name};
+use crate::settings::paths::state_name;
 use crate::settings::spec::{LunSpec, Serial};
+use crate::store::StateLocation;
 use crate::store::changed_blocks::FileStamp;
 use crate::store::identity_lock::{IdentityLock, Key};
-use crate::store::lun_folder::{Keep, StoredState, beside};
-use crate::store::snapshots::Catalog;
+use crate::store::lun_folder::relocation::release_name;
 use crate::store::{LunFolder, LunIdentity, Naa, Settled, StoreError};
 use crate::volume::create::created::CreatedImage;
 use crate::volume::error::PrepareError;
@@ -47,6 +48,7 @@ pub(super) struct StartingLun {
     stamp: Option<FileStamp>,
     identity_locks: Vec<IdentityLock>,
     parents: Arc<ParentFolders>,
+    location: StateLocation,
 }
 
 impl Opener<'_> {
@@ -67,6 +69,9 @@ impl Opener<'_> {
             lun.identity_locks.extend(locks.identity);
             return Ok(lun);
         }
+        if self.reuses_names {
+            release_name(self.state, &spec.path)?;
+        }
         let created = CreatedImage::make(&spec, settings, self.state, &self.parents)?;
         self.load_new(settings, place, spec, &plan, created)
     }
@@ -78,29 +83,18 @@ impl Opener<'_> {
         place: &str,
         spec: LunSpec,
         plan: &Plan,
-        created: Option<CreatedImage>,
+        mut created: Option<CreatedImage>,
     ) -> Result<StartingLun, PrepareError> {
         let load = || {
             self.seen.image(place, settings)?;
             let file = images::lock(&spec, |_| Ok::<_, ImageError>(()))?;
             // If another process has created the image meanwhile, the state is that image's.
             let mut spec = spec;
-            if created.is_some() {
+            if let Some(created) = &mut created {
                 // A clone may have a parent, or begin with a header that a guest wrote.
                 spec.format = Some(images::format_of_new(&spec)?.into());
-                let name = real_name(&spec.path);
-                Catalog::set_aside(&name)?;
-                let had_state = StoredState::at(&beside(&name)).is_some();
-                let kept = LunFolder::set_aside(self.state, &name, Keep::Last)?;
-                // Not a note, which a start that fails later would not print.
-                if had_state {
-                    let kept = kept.first().map(|it| format!("; the earlier state is in {}", it.display()));
-                    tracing::warn!(
-                        image = %name.display(),
-                        "it was missing, so this is a new disk with a new identity and no reservations{}",
-                        kept.unwrap_or_default()
-                    );
-                }
+
+                created.displace_earlier_disk()?;
             }
             self.load(settings, place, spec, plan, file)
         };
@@ -184,6 +178,7 @@ impl Opener<'_> {
             stamp,
             identity_locks,
             parents,
+            location: self.state.clone(),
         })
     }
 
@@ -263,8 +258,12 @@ impl StartingLun {
         self.created.is_some() && self.disk.chain_depth() > 1
     }
 
-    pub(super) fn close(&self) {
+    /// Closes the disk, and removes the image if it is new.
+    pub(super) fn give_up(mut self) {
         log_close(&self.spec.path, self.disk.close());
+        let created = self.created.take();
+        drop(self);
+        created.iter().for_each(CreatedImage::remove);
     }
 
     /// See [`Settled::begin`]. Rolls back on failure.
@@ -284,7 +283,18 @@ impl StartingLun {
 
     fn finish(self, created: bool) -> Result<PreparedLun, PrepareError> {
         let Self {
-            settings, spec, format, file, disk, naa, mut state, stamp, identity_locks, parents, ..
+            settings,
+            spec,
+            format,
+            file,
+            disk,
+            naa,
+            mut state,
+            stamp,
+            identity_locks,
+            parents,
+            location,
+            ..
         } = self;
         let path = spec.path.clone();
         state.image_changed = file.was_changed_elsewhere();
@@ -293,6 +303,12 @@ impl StartingLun {
         }
         let folder = state.begin()?;
         folder.hold(identity_locks);
+        if !spec.read_only {
+            file.note_replacement_if_unmarked(naa);
+        }
+        if file.was_replaced() {
+            record_replacement(&file, &folder, spec.read_only)?;
+        }
         file.acknowledge_changes();
         // The record is linked into `IMAGE.lunkeep`, which exists only now.
         dependents::record_chain(&file, disk.chain_depth(), format, &parents);
@@ -303,12 +319,27 @@ impl StartingLun {
             folder.keep_sector_size(disk.geometry().logical_block)?;
         }
         let image = LunImage { spec, format, file: Some(file) };
-        let lun = PreparedLun { created, ..prepared(&settings, image, disk, folder, naa) };
-        changed_blocks::resume(&lun, &parents, stamp)?;
+        let mut lun = PreparedLun { created, ..prepared(&settings, image, disk, folder, naa) };
+        if settings.medium.is_none() {
+            changed_blocks::resume(&lun, &parents, stamp)?;
+        }
         lun.keep_image();
+        medium::load_saved(&mut lun, &settings, &location, &parents);
         if settings.cache != Cache::default() {
             lun.set_cache(settings.cache)?;
         }
         Ok(lun)
     }
+}
+
+/// Does for the LUN's state what the command that replaced the content of `file` could not.
+fn record_replacement(file: &HostFile, folder: &LunFolder, is_read_only: bool) -> Result<(), PrepareError> {
+    let recorded = folder.replace_content();
+    // A reader may have no state that it can write. It leaves the note for the next writable start.
+    if is_read_only {
+        return Ok(());
+    }
+    recorded?;
+    let failed = |source| ImageError::from(HostFileError::Io { path: file.path().into(), source });
+    Ok(file.acknowledge_replacement().map_err(failed)?)
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::device::{ChosenIdentity, Properties};
+use crate::image::Format;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::real_name;
 use crate::store::Naa;
@@ -13,24 +14,6 @@ use crate::volume::error::PrepareError;
 use crate::volume::lun::{PreparedLun, describe};
 use crate::volume::rules::Twin;
 use crate::volume::rules::dependents::Dependents;
-
-/// Checks that the newly opened `lun` shares no image or identifier with the `served` LUNs, which may have
-/// changed since `lun` was opened.
-///
-/// # Errors
-/// [`PrepareError::ServedImage`] or [`PrepareError::SameIdentity`] for a duplicate.
-pub fn refuse_duplicate_identity(
-    lun: &PreparedLun,
-    place: &str,
-    served: Vec<(String, Arc<PreparedLun>)>,
-) -> Result<(), PrepareError> {
-    let mut seen = Seen::of(served);
-    if let Some(key) = lun.key() {
-        seen.add_image(key, place, &lun.path, lun.may_share_image())?;
-    }
-    seen.naa(place, lun.naa)?;
-    seen.properties(place, &lun.properties())
-}
 
 /// The images and identifiers in use, each with its LUN's name.
 #[derive(Default)]
@@ -74,7 +57,13 @@ impl Seen {
 
     /// The images and identifiers of the served LUNs.
     pub fn of(served: Vec<(String, Arc<PreparedLun>)>) -> Self {
-        Self { served, ..Self::default() }
+        let mut dependents = Dependents::default();
+        let raw = served.iter().filter_map(|(_, lun)| {
+            let image = lun.image();
+            (image.format == Format::Raw && image.file.is_some()).then(|| image.spec.path.clone().into())
+        });
+        dependents.raw_luns = raw.collect();
+        Self { served, dependents, ..Self::default() }
     }
 
     /// Marks the image of a LUN as in use. Returns whether another LUN shares it.
@@ -99,6 +88,15 @@ impl Seen {
             Some((lun, _)) if is_served => Err(PrepareError::ServedImage { path: path.into(), lun }),
             first => same_image(first.map(|(first, _)| first), place, path).map(|()| false),
         }
+    }
+
+    /// Marks the image and the identifiers of an open `lun` as in use.
+    pub fn lun(&mut self, place: &str, lun: &PreparedLun) -> Result<(), PrepareError> {
+        if let Some(key) = lun.key() {
+            self.add_image(key, place, &lun.path, lun.may_share_image())?;
+        }
+        self.naa(place, lun.naa)?;
+        self.properties(place, &lun.properties())
     }
 
     pub(crate) fn new_image(&mut self, place: &str, path: &Path) -> Result<(), PrepareError> {

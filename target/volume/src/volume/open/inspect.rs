@@ -12,7 +12,7 @@ use crate::image::Access;
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::{folder_of, real_name, state_name};
 use crate::store::identity_lock::{IdentityLock, Key};
-use crate::store::lun_folder::relocation::whereabouts;
+use crate::store::lun_folder::relocation::{left_behind, whereabouts};
 use crate::store::lun_folder::{StoredState, aside_places, beside, is_same, stands_alone};
 use crate::store::{LunFolder, StateLocation, StoreError};
 use crate::volume::error::PrepareError;
@@ -32,6 +32,7 @@ pub(super) fn lun(
     settings: &LunSettings,
     state: &StateLocation,
     seen: &Seen,
+    reuses_name: bool,
 ) -> Result<(Found, Locks), PrepareError> {
     let path = &settings.path;
     let access = images::access_of(&settings.image());
@@ -39,9 +40,10 @@ pub(super) fn lun(
         state.check(path)?;
     }
     let failed = |source| ImageError::from(HostFileError::Io { path: path.clone(), source });
-    let gone = whereabouts(state, path)?;
+    let is_created = settings.size.is_some() || settings.from.is_some();
+    let is_released = reuses_name && is_created && left_behind(state, path)?.is_some();
+    let gone = if is_released { None } else { whereabouts(state, path)? };
     if gone.is_some() || !path.try_exists().map_err(failed)? {
-        let is_created = settings.size.is_some() || settings.from.is_some();
         let trace = match gone {
             None if is_created => trace_of_missing(path, state)?,
             gone => gone.map(Trace::Gone),
@@ -86,7 +88,7 @@ pub(super) fn disk(path: &Path, location: &StateLocation, access: Access) -> Res
 pub(super) fn medium(path: &Path, context: &Context) -> Result<Found, PrepareError> {
     let found = disk(path, &context.state, Access::ReadWrite)?;
     let has_registrations = matches!(&found.state, State::Stored(stored) 
-        if stored.has_registrations() || context.server.has_registrations(&stored.identity.naa.to_bytes()));
+        if stored.has_registrations() || context.server.as_ref().is_some_and(|server| server.has_registrations(&stored.identity.naa.to_bytes())));
     Ok(Found { has_registrations, ..found })
 }
 

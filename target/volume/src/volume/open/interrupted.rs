@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_host::replace::{file_at, rename_new};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,6 @@ use crate::store::claims::ImageId;
 use crate::store::lun_folder::relocation::{self, Renaming};
 use crate::store::lun_folder::with_suffix;
 use crate::store::record::{self, Record};
-use crate::store::replace::{file_at, rename_new};
 use crate::store::runtime::within;
 use crate::store::snapshots::{Catalog, file_of};
 use crate::store::{Files as _, HostFiles, Naa, StateLocation, StoreError, stat};

@@ -7,15 +7,17 @@
 //!          PrepareError        Refusal         PrepareError, after a rollback
 //! ```
 //!
-//! [`start`] opens all LUNs of a configuration, and [`PendingLun`] one for a running server. [`check`] stops
+//! [`Opener::open_all`] opens the LUNs of a start, and those that a change adds to a running server. [`check`] stops
 //! before `commit`. A served LUN that opens an image again passes the same two steps, through
 //! [`admit_medium`].
 
+mod batch;
 pub mod check;
 mod commit;
 pub mod duplicates;
 pub(super) mod inspect;
 pub(super) mod interrupted;
+pub(super) mod medium;
 mod missing;
 pub mod nbd;
 #[cfg(feature = "cli")]
@@ -36,32 +38,40 @@ use self::duplicates::Seen;
 use self::inspect::Locks;
 use self::recovery::recover;
 use crate::backend::file::ParentFolders;
-use crate::image::Format;
 use crate::server::ServerHandle;
 use crate::settings::lun::LunSettings;
-use crate::settings::paths::is_nbd;
+use crate::settings::paths::real_name;
 use crate::settings::spec::LunSpec;
 use crate::store::StateLocation;
+use crate::store::lun_folder::refuse_reserved_name;
 use crate::volume::create::child::recover_parent;
 use crate::volume::create::created::CreatedImage;
-use crate::volume::error::{LunError, VolumeError};
+use crate::volume::error::{LunError, PrepareError, VolumeError};
 use crate::volume::images;
 use crate::volume::lun::PreparedLun;
 use crate::volume::rules::refusal::Refusal;
 use crate::volume::rules::{Plan, Purpose, admit};
 
 /// Opens LUNs, and remembers what they use.
-struct Opener<'a> {
+pub struct Opener<'a> {
     state: &'a StateLocation,
     parents: Arc<ParentFolders>,
     seen: Seen,
     /// Warnings for the operator.
     notes: Vec<String>,
+    /// Whether a new image may take the name that another disk has left. Unlike an old configuration, a request
+    /// that creates an image means a new disk.
+    reuses_names: bool,
 }
 
 impl<'a> Opener<'a> {
-    fn new(state: &'a StateLocation, parents: &Arc<ParentFolders>, seen: Seen) -> Self {
-        Self { state, parents: parents.clone(), seen, notes: Vec::new() }
+    pub fn new(state: &'a StateLocation, parents: &Arc<ParentFolders>, seen: Seen) -> Self {
+        Self { state, parents: parents.clone(), seen, notes: Vec::new(), reuses_names: false }
+    }
+
+    #[must_use]
+    pub fn reusing_names(self, reuses_names: bool) -> Self {
+        Self { reuses_names, ..self }
     }
 
     /// Runs all three steps. `place` names the LUN in error messages.
@@ -96,8 +106,9 @@ impl<'a> Opener<'a> {
 
     /// Runs the first two steps, which change nothing.
     fn plan(&mut self, settings: &LunSettings, place: &str) -> Result<(Plan, Locks), LunError> {
+        refuse_reserved_name(&real_name(&settings.path)).map_err(PrepareError::Name)?;
         let shares_image = self.seen.image(place, settings)?;
-        let (found, locks) = inspect::lun(settings, self.state, &self.seen)?;
+        let (found, locks) = inspect::lun(settings, self.state, &self.seen, self.reuses_names)?;
         let plan = admit(Purpose::of(settings), found).map_err(|it| Refusal::new(self.state, it))?;
         Ok((Plan { shares_image, ..plan }, locks))
     }
@@ -107,8 +118,8 @@ impl<'a> Opener<'a> {
 #[derive(Clone)]
 pub struct Context {
     pub state: StateLocation,
-    /// Has the registrations that were made without APTPL.
-    pub server: ServerHandle,
+    /// Has the registrations that were made without APTPL. `None` before the server starts.
+    pub server: Option<ServerHandle>,
 }
 
 /// Applies the rules to the image that the served `lun` is about to open as `spec`. The result is final only
@@ -145,29 +156,12 @@ pub enum PendingLun {
 }
 
 impl PendingLun {
-    /// Opens an image and its state directory. `place` names the LUN in error messages.
-    ///
-    /// # Errors
-    /// Fails if either cannot be opened, or the LUN duplicates one in `served`. Everything is closed again,
-    /// and a newly created image is removed unless another process uses it.
-    pub fn open_image(
-        settings: &LunSettings,
-        state: &StateLocation,
-        parents: &Arc<ParentFolders>,
-        place: &str,
-        served: &[(String, Arc<PreparedLun>)],
-    ) -> Result<Self, LunError> {
-        let mut opener = Opener::new(state, parents, Seen::of(served.to_vec()));
-        let raw = served.iter().filter_map(|(_, lun)| {
-            let image = lun.image();
-            (image.format == Format::Raw && image.file.is_some()).then(|| image.spec.path.clone().into())
-        });
-        opener.seen.dependents.raw_luns = raw.collect();
-        if is_nbd(&settings.path) {
-            return Ok(Self::New(Arc::new(nbd::open(settings, state, place, &mut opener.seen)?), None));
-        }
-        let (lun, created) = opener.open(settings, place)?.begin()?;
-        Ok(Self::New(Arc::new(lun), created))
+    /// Opens one image that has no other LUN beside it.
+    #[cfg(test)]
+    pub(crate) fn alone(settings: &LunSettings, parents: &Arc<ParentFolders>) -> Result<Self, LunError> {
+        let mut opener = Opener::new(&StateLocation::BesideImage, parents, Seen::default());
+        let mut opened = opener.open_all(&[("LUN 0".into(), settings)], &mut |_, error| Err(error))?;
+        Ok(opened.remove(0).1)
     }
 
     #[must_use]
@@ -181,6 +175,8 @@ impl PendingLun {
     pub fn give_up(self) {
         if let Self::New(lun, made) = self {
             log_close(&lun.path, lun.close());
+            // Others may still refer to the LUN, and removing its state needs the lock.
+            lun.folder.release_lock();
             drop(lun);
             made.iter().for_each(CreatedImage::remove);
         }

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use lunkeep_common::claim_format::Layout;
+use lunkeep_host::replace::{file_at, rename_new};
 
 use crate::backend::file::{HostFile, ParentFolders, host_children, new_file};
 use crate::image::{Access, BlockFile, Disk, DiskError, FileKey, Format, Geometry, tools};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::StoreError;
-use crate::store::replace::{file_at, rename_new};
 use crate::store::snapshots::{Action, Catalog, Entry, Pending, file_of};
 use crate::volume::error::PrepareError;
 use crate::volume::host::environment;

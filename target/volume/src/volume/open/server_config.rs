@@ -76,7 +76,11 @@ pub(crate) fn unit_config(
     let store = folder.reservations();
     // Decide now whether writes were lost: a start that fails later would close the disk, and with it the
     // evidence. An error recurs when the server loads the unit.
-    drop(store.unflushed().map(|record| record.recover(disk.write_cache().as_ref())));
+    match store.attachments() {
+        Some(record) if disk.geometry().read_only => drop(record.recover_read_only()),
+        Some(record) => drop(record.recover(disk.write_cache().as_ref())),
+        None => {}
+    }
     let reservations = ReservationConfig {
         store: Arc::new(store),
         ownership: Arc::new(AlwaysOwner),

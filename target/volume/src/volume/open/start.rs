@@ -1,37 +1,33 @@
 //! Opens all LUNs of a `ServeSpec`: the last step before the engine starts.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lunkeep_common::name::{IscsiName, TargetPort};
 
 use super::check::{images_of, parents_of, place_of, same_as_of};
-use super::commit::StartingLun;
 use super::duplicates::Seen;
-use super::missing::MissingImages;
 #[cfg(feature = "cli")]
 use super::numbers;
 #[cfg(feature = "cli")]
 use super::rbd;
-use super::{Opener, log_close};
-use super::{nbd, probe};
-use crate::backend::file::HostFileError;
+use super::{Opener, PendingLun, log_close};
 use crate::image::Access;
 use crate::image::disk::is_out_of_space;
 
+use crate::refusal::Explain as _;
 use crate::server::config::PortalConfig;
 #[cfg(feature = "cli")]
 use crate::settings::ceph::refused;
 use crate::settings::lun::LunSettings;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::name;
-use crate::settings::paths::{is_nbd, is_rbd, is_remote, real_name};
+use crate::settings::paths::{is_rbd, real_name};
 use crate::settings::spec::LunAddress;
 use crate::store::{LunFolder, PortNumbers, StoreError};
+use crate::volume::create::created::CreatedImage;
 use crate::volume::error::{LunError, PrepareError};
-use crate::volume::images::ImageError;
 use crate::volume::lun::{FailedLun, FailedLuns, Prepared, PreparedLun, PreparedTarget};
 use crate::volume::parallel::parallel_map;
 
@@ -40,21 +36,28 @@ impl Prepared {
     /// optional or lack space.
     ///
     /// # Errors
-    /// Returns the first error, or all refusals, with everything closed again. Missing images are created last; those
-    /// that were created stay.
+    /// Returns the first error, or all refusals, with everything closed again and the new images removed.
     pub fn open_all(spec: &ServeSpec) -> Result<(Self, FailedLuns), LunError> {
         let opener = Opener::new(&spec.state, &parents_of(spec)?, Seen::default());
-        let failed = FailedLuns::new();
-        let mut start =
-            Start { spec, opener, open: Vec::new(), tolerated: Vec::new(), failed, shortage: None };
+        let mut start = Start {
+            spec,
+            opener,
+            open: Vec::new(),
+            created: Vec::new(),
+            tolerated: Tolerated { spec, luns: Vec::new(), shortage: None },
+            failed: FailedLuns::new(),
+        };
         match start.targets() {
             Ok((targets, port_numbers)) => {
                 let Opener { mut notes, parents, .. } = start.opener;
                 notes.extend(keep_numbers(&targets));
-                Ok((Self { targets, port_numbers, notes, parents }, start.failed))
+                Ok((Self { targets, port_numbers, notes, parents, created: start.created }, start.failed))
             }
             Err(error) => {
-                start.open.iter().for_each(|(_, lun)| log_close(&lun.path, lun.close()));
+                for (_, lun) in start.open {
+                    PendingLun::New(lun, None).give_up();
+                }
+                start.created.iter().rev().for_each(CreatedImage::remove);
                 Err(error)
             }
         }
@@ -89,11 +92,39 @@ struct Start<'a> {
     spec: &'a ServeSpec,
     opener: Opener<'a>,
     open: Vec<(Slot, Arc<PreparedLun>)>,
-    /// LUNs that have failed before their target's name is known.
-    tolerated: Vec<(Slot, FailedLun)>,
+    created: Vec<CreatedImage>,
+    tolerated: Tolerated<'a>,
     failed: FailedLuns,
+}
+
+/// The LUNs that have failed without failing the start, before their target's name is known.
+struct Tolerated<'a> {
+    spec: &'a ServeSpec,
+    luns: Vec<(Slot, FailedLun)>,
     /// The first error of a required LUN that lacks space. It fails the start only if no LUN is open.
     shortage: Option<LunError>,
+}
+
+impl Tolerated<'_> {
+    /// Returns `error`, unless the LUN is optional or lacks space.
+    fn add(&mut self, slot: Slot, error: LunError) -> Result<(), LunError> {
+        let target = &self.spec.targets[slot.target];
+        // A LUN without state has no stored name that its target would lose.
+        let is_new = |lun: &LunSettings| {
+            !lun.path.exists()
+                || matches!(LunFolder::peek(&self.spec.state, &lun.path, Access::ReadWrite), Ok(None))
+        };
+        match target.luns.get(&slot.number) {
+            Some(LunSource::Image(lun))
+                if is_out_of_space(&error) && (has_name_without(target, slot.number) || is_new(lun)) =>
+            {
+                self.luns.push((slot, FailedLun::new(lun, error.explain())));
+                self.shortage = self.shortage.take().or((!lun.optional).then_some(error));
+            }
+            _ => self.luns.push((slot, tolerate(target, slot.number, error)?)),
+        }
+        Ok(())
+    }
 }
 
 impl<'a> Start<'a> {
@@ -107,20 +138,29 @@ impl<'a> Start<'a> {
         let mut luns: Vec<_> = images_of(spec).collect();
         #[cfg(feature = "cli")]
         let remote = self.take_rbd(&mut luns)?;
-        let mut starting = Vec::new();
-        self.open_local(&luns, &mut starting)
-            .inspect_err(|_| starting.iter().for_each(|(_, it)| it.close()))?;
-        let begin = |(slot, lun): (Slot, StartingLun)| (slot, lun.begin().map(|(lun, _)| lun));
-        let results = parallel_map(starting, begin).into_iter();
-        #[cfg(feature = "cli")]
-        let results = results.chain(
-            rbd::open_all(remote, &spec.ceph, &spec.state)
-                .into_iter()
-                .map(|(target, number, lun)| (Slot { target, number }, lun)),
-        );
+        let named: Vec<_> = luns
+            .iter()
+            .map(|&(slot, lun)| (place_of(&spec.targets[slot.target], slot.number), lun))
+            .collect();
+        let local =
+            self.opener.open_all(&named, &mut |index, error| self.tolerated.add(luns[index].0, error))?;
         // Add every LUN before returning an error, so that all of them are closed.
-        results.map(|(slot, lun)| self.add(slot, lun)).fold(Ok(()), Result::and)?;
-        self.shortage.take().filter(|_| self.open.is_empty()).map_or(Ok(()), Err)?;
+        let mut outcome = Ok(());
+        for (index, opened) in local {
+            if let PendingLun::New(lun, created) = opened {
+                self.created.extend(created);
+                outcome = outcome.and(self.add(luns[index].0, Ok(lun)));
+            }
+        }
+        #[cfg(feature = "cli")]
+        for (target, number, lun) in rbd::open_all(remote, &spec.ceph, &spec.state) {
+            outcome = outcome.and(self.add(Slot { target, number }, lun.map(Arc::new)));
+        }
+        outcome?;
+        if let Some(shortage) = self.tolerated.shortage.take().filter(|_| self.open.is_empty()) {
+            return Err(shortage);
+        }
+
         let mut targets = self.assemble()?;
         let (port_numbers, errors) = number_ports(&targets, &spec.portals)?;
         self.fail_luns(&mut targets, errors)?;
@@ -150,7 +190,7 @@ impl<'a> Start<'a> {
                 predecessors.first().zip(target.name.as_ref()).map(|(old, name)| old.refusal(name, &lun.path))
             };
             if let Some(reason) = refusal {
-                self.tolerate(slot, refused(&lun.image(), reason).into())?;
+                self.tolerated.add(slot, refused(&lun.image(), reason).into())?;
             } else if is_rbd(&lun.path) {
                 self.opener.check(lun, &place_of(target, slot.number))?;
                 let export = rbd::Export {
@@ -168,101 +208,16 @@ impl<'a> Start<'a> {
         Ok(remote)
     }
 
-    /// Opens files, devices and NBD exports. After a refusal, only looks for the other refusals.
-    ///
-    /// A missing image is created only after all LUNs have been opened or checked, because it takes the place of
-    /// any earlier disk of its name.
-    fn open_local(
-        &mut self,
-        luns: &[(Slot, &LunSettings)],
-        starting: &mut Vec<(Slot, StartingLun)>,
-    ) -> Result<(), LunError> {
-        let spec = self.spec;
-        let optional = luns.iter().map(|(_, lun)| *lun).filter(|lun| lun.optional && !is_remote(&lun.path));
-        let hung = probe::unresponsive(optional);
-        let place = |slot: Slot| place_of(&spec.targets[slot.target], slot.number);
-        let mut deferred = Vec::new();
-        let mut missing = BTreeSet::new();
-        let mut goldens = BTreeSet::new();
-        for (at, &(slot, lun)) in luns.iter().enumerate() {
-            let opened = if is_nbd(&lun.path) {
-                let opened = nbd::open(lun, &spec.state, &place(slot), &mut self.opener.seen);
-                self.add(slot, opened)
-            } else if lun.optional && hung.contains(&*lun.path) {
-                let source = io::Error::new(io::ErrorKind::TimedOut, "its file system does not respond");
-                self.tolerate(
-                    slot,
-                    ImageError::from(HostFileError::Io { path: lun.path.clone(), source }).into(),
-                )
-            } else {
-                let name = real_name(&lun.path);
-                let golden = lun.from.as_deref().map(real_name);
-                // LUNs that have a file in common keep their order.
-                let follows = lun.may_share_image() && missing.contains(&name)
-                    || goldens.contains(&name)
-                    || golden.as_ref().is_some_and(|golden| missing.contains(golden));
-                let opened = if follows { Ok(None) } else { self.opener.open_existing(lun, &place(slot)) };
-                let opened = opened.map(|opened| match opened {
-                    Some(opened) => starting.push((slot, opened)),
-                    None => {
-                        missing.extend((!name.exists()).then_some(name));
-                        goldens.extend(golden);
-                        deferred.push((slot, lun));
-                    }
-                });
-                opened.or_else(|error| self.tolerate(slot, error))
-            };
-            if let Err(LunError::Refused(mut refusal)) = opened {
-                for &(slot, lun) in
-                    luns[at + 1..].iter().filter(|(_, it)| !it.optional && !is_remote(&it.path))
-                {
-                    if let Err(LunError::Refused(more)) = self.opener.check(lun, &place(slot)) {
-                        refusal.extend(more);
-                    }
-                }
-                return Err(refusal.into());
-            }
-            opened?;
-        }
-        let mut images = MissingImages::default();
-        for (at, &(slot, lun)) in deferred.iter().enumerate() {
-            let later = deferred[at + 1..].iter().map(|&(slot, lun)| (lun, place(slot)));
-            let opened = images.open(&mut self.opener, (lun, place(slot)), later);
-            opened.map(|lun| starting.push((slot, lun))).or_else(|error| self.tolerate(slot, error))?;
-        }
-        Ok(())
-    }
-
-    fn add(&mut self, slot: Slot, lun: Result<PreparedLun, PrepareError>) -> Result<(), LunError> {
+    fn add(&mut self, slot: Slot, lun: Result<Arc<PreparedLun>, PrepareError>) -> Result<(), LunError> {
         // Read the stored relative port identifiers now, so that damage to their file counts as a failure of
         // this LUN, not of the whole startup.
-        let readable = |lun: PreparedLun| {
+        let readable = |lun: Arc<PreparedLun>| {
             lun.folder.port_numbers().inspect_err(|_| log_close(&lun.path, lun.close()))?;
             Ok(lun)
         };
         match lun.and_then(readable) {
-            Ok(lun) => self.open.push((slot, Arc::new(lun))),
-            Err(error) => self.tolerate(slot, error.into())?,
-        }
-        Ok(())
-    }
-
-    /// Returns `error`, unless the LUN is optional or lacks space.
-    fn tolerate(&mut self, slot: Slot, error: LunError) -> Result<(), LunError> {
-        let target = &self.spec.targets[slot.target];
-        // A LUN without state has no stored name that its target would lose.
-        let is_new = |lun: &LunSettings| {
-            !lun.path.exists()
-                || matches!(LunFolder::peek(&self.spec.state, &lun.path, Access::ReadWrite), Ok(None))
-        };
-        match target.luns.get(&slot.number) {
-            Some(LunSource::Image(lun))
-                if is_out_of_space(&error) && (has_name_without(target, slot.number) || is_new(lun)) =>
-            {
-                self.tolerated.push((slot, FailedLun::new(lun, &error)));
-                self.shortage = self.shortage.take().or((!lun.optional).then_some(error));
-            }
-            _ => self.tolerated.push((slot, tolerate(target, slot.number, error)?)),
+            Ok(lun) => self.open.push((slot, lun)),
+            Err(error) => self.tolerated.add(slot, error.into())?,
         }
         Ok(())
     }
@@ -276,7 +231,7 @@ impl<'a> Start<'a> {
         }
         let targets = spec.targets.iter().zip(luns).map(|(target, luns)| prepared(target, luns));
         let mut targets = refuse_same_names(targets.collect::<Result<_, _>>()?)?;
-        for (slot, lun) in std::mem::take(&mut self.tolerated) {
+        for (slot, lun) in std::mem::take(&mut self.tolerated.luns) {
             self.add_failed(
                 LunAddress { target: targets[slot.target].name.clone(), number: slot.number },
                 lun,
@@ -296,7 +251,7 @@ impl<'a> Start<'a> {
     }
 
     fn add_failed(&mut self, address: LunAddress, lun: FailedLun) {
-        self.opener.notes.push(format!("LUN {address} is not served: {}", lun.reason));
+        self.opener.notes.push(format!("LUN {address} is not served: {}", lun.refusal));
         self.failed.insert(address, lun);
     }
 
@@ -334,7 +289,7 @@ fn has_name_without(target: &TargetSpec, number: u16) -> bool {
 fn tolerate(target: &TargetSpec, number: u16, error: LunError) -> Result<FailedLun, LunError> {
     let has_name = has_name_without(target, number);
     match target.luns.get(&number) {
-        Some(LunSource::Image(lun)) if lun.optional && has_name => Ok(FailedLun::new(lun, &error)),
+        Some(LunSource::Image(lun)) if lun.optional && has_name => Ok(FailedLun::new(lun, error.explain())),
         _ => Err(error),
     }
 }

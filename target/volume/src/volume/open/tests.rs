@@ -271,7 +271,7 @@ fn new_image_is_not_deleted_if_its_state_directory_is_locked() {
     let lock = std::fs::File::create(state.join("lock")).unwrap();
     lock.lock().unwrap();
     let parents = ParentFolders::new(&[]).unwrap();
-    let open = || PendingLun::open_image(&spec, &StateLocation::BesideImage, &parents, "LUN 0", &[]);
+    let open = || PendingLun::alone(&spec, &parents);
     assert!(matches!(open(), Err(LunError::Failed(PrepareError::Store(StoreError::InUse { .. })))));
     assert!(image.exists());
 }

@@ -18,6 +18,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_host::replace::{file_at, leads_to};
 use rustix::fs::{Access, access};
 use uuid::Uuid;
 
@@ -31,7 +32,6 @@ use crate::backend::file::{HostFile, bounded, host_children, host_parents};
 use crate::image::{BlockFile, Format, Link, OpenErrorKind, QemuFormat, vhd};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::children::{self, ChildRecord};
-use crate::store::replace::{file_at, leads_to};
 use crate::store::{LunFolder, StateLocation, snapshots};
 use crate::volume::host::environment;
 
@@ -369,7 +369,8 @@ fn identity(file: &Arc<HostFile>, format: Format) -> io::Result<Option<(Format, 
 /// Fails if `file` is a snapshot of an image, unless `is_exempt` is true for that image.
 fn protect_snapshot(file: &Path, id: Uuid, is_exempt: impl Fn(&Path) -> bool) -> Result<(), DependentsError> {
     let is_it = |(image, catalog, name): &(PathBuf, snapshots::Catalog, String)| {
-        !is_exempt(image) && catalog.entry(name).is_some_and(|entry| entry.identity == id.to_string())
+        let entry = catalog.entry(name).filter(|entry| entry.set != snapshots::OFFLINE);
+        !is_exempt(image) && entry.is_some_and(|entry| entry.identity == id.to_string())
     };
     match snapshots::owners(file)?.into_iter().find(is_it) {
         Some((image, _, name)) => Err(DependentsError::Snapshot { name, image }),

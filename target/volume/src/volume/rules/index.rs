@@ -18,6 +18,7 @@ use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::{Once, OnceLock};
 
+use lunkeep_host::{Answer, mounts};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -29,7 +30,7 @@ use crate::image::Storage;
 use crate::settings::paths::{absolute, folder_of, real_name};
 use crate::store::files::HostFiles;
 use crate::store::lun_folder::{StoredState, aside_places, make_folder};
-use crate::store::mounts::{self, Mount};
+use crate::store::mounts::Mount;
 use crate::store::record::{self, Record, hex};
 use crate::store::runtime::within;
 use crate::store::{LunFolder, Naa, StateLocation, stat};
@@ -66,7 +67,8 @@ impl Location {
     }
 
     fn is_unmounted(&self) -> bool {
-        matches!(mounts::is_mounted(&self.mount.point), Ok(Some(false)))
+        // Its state may then exist, so its mark must neither be ignored nor removed.
+        mounts::is_mounted(&self.mount.point) != Answer::Yes
     }
 }
 

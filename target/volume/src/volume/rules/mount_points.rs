@@ -5,15 +5,23 @@
 
 use std::path::{Path, PathBuf};
 
-use rustix::fs::statfs;
+use lunkeep_host::file_system::Kind;
+use lunkeep_host::{Answer, mounts};
 
 use super::index::{SERVE, hash, root, set_link};
 use crate::backend::file::bounded;
 use crate::store::StateLocation;
-use crate::store::mounts::has_own_file_system;
 
-/// From statfs(2). Unmounting such a file system deletes its images.
-const TMPFS_MAGIC: i128 = 0x0102_1994;
+/// Whether `folder` is known to be a mount point. The root directory cannot be missing, so it does not count.
+fn is_mounted(folder: &Path) -> bool {
+    folder.parent().is_some() && mounts::is_mounted(folder) == Answer::Yes
+}
+
+/// The directories above `image`, up to but without the nearest mount point.
+fn folders_below_mount(image: &Path) -> impl Iterator<Item = &Path> {
+    let folders = image.ancestors().skip(1);
+    folders.take_while(|folder| !is_mounted(folder))
+}
 
 /// The paths of the records of `point`, each with the root of its tree.
 fn records(point: &Path, location: &StateLocation) -> Vec<(PathBuf, PathBuf)> {
@@ -26,8 +34,10 @@ fn records(point: &Path, location: &StateLocation) -> Vec<(PathBuf, PathBuf)> {
 /// Records the mount point above the canonical path `image`. A server must work without a home directory, so a
 /// failure is only logged.
 pub(crate) fn record(image: &Path, location: &StateLocation) {
-    let Some(point) = image.ancestors().skip(1).find(|it| has_own_file_system(it)) else { return };
-    if statfs(point).is_ok_and(|it| i128::from(it.f_type) == TMPFS_MAGIC) {
+    let mut folders = image.ancestors().skip(1);
+    let Some(point) = folders.find(|folder| is_mounted(folder)) else { return };
+    // Unmounting a tmpfs deletes its images.
+    if Kind::at(point) == Kind::Tmpfs {
         return;
     }
     for (link, tree) in records(point, location).into_iter().filter(|(link, _)| !link.starts_with(point)) {
@@ -41,11 +51,14 @@ pub(crate) fn record(image: &Path, location: &StateLocation) {
 /// The recorded mount point above the missing `image` on which nothing is mounted now.
 pub(crate) fn unmounted(image: &Path, location: &StateLocation) -> Option<PathBuf> {
     let is_recorded = |point: &&Path| records(point, location).iter().any(|(link, _)| link.is_symlink());
-    image.ancestors().skip(1).take_while(|it| !has_own_file_system(it)).find(is_recorded).map(PathBuf::from)
+    folders_below_mount(image).find(is_recorded).map(PathBuf::from)
 }
 
 /// Accepts that the directories above the missing `image` are no longer mount points.
 pub(crate) fn forget(image: &Path, location: &StateLocation) {
-    let points = image.ancestors().skip(1).take_while(|it| !has_own_file_system(it));
-    points.flat_map(|point| records(point, location)).for_each(|(link, _)| drop(std::fs::remove_file(link)));
+    for point in folders_below_mount(image) {
+        for (link, _) in records(point, location) {
+            drop(std::fs::remove_file(link));
+        }
+    }
 }

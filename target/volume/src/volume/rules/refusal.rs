@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use lunkeep_common::text::shell;
 
 use super::Twin;
+use crate::refusal::{self, Code, Explain, Remedy};
 use crate::settings::paths::real_name;
 use crate::store::StateLocation;
 use crate::store::lun_folder::relocation::Gone;
@@ -88,6 +89,38 @@ impl Refusal {
     }
 }
 
+impl Explain for Refusal {
+    fn explain(&self) -> refusal::Refusal {
+        let state = match &self.location {
+            StateLocation::BesideImage => Vec::new(),
+            StateLocation::Folder(folder) => vec!["--state".into(), text(&real_name(folder))],
+        };
+        let command = |what: &str, verb: &str, paths: Vec<String>| {
+            let start = ["lunkeep-target", "image", "state", verb].map(String::from).to_vec();
+            Remedy { command: Some([start, paths, state.clone()].concat()), ..Remedy::advice(what) }
+        };
+        let mut causes = Vec::new();
+        let mut remedies = Vec::new();
+        let mut images = Vec::new();
+        for Refused { image, cause } in [&*self.first].into_iter().chain(&self.others) {
+            causes.push(format!("{} {cause}", image.display()));
+            if let Some(from) = cause.candidate() {
+                remedies.push(command("use that state", "move", vec![text(&real_name(from)), text(image)]));
+            }
+            images.push(text(image));
+        }
+        if matches!(self.first.cause, Cause::Registered) {
+            remedies.push(Remedy::field("insert it", "read_only"));
+        }
+        remedies.push(command("start a new disk without reservations", "reset", images));
+        refusal::Refusal { code: Code::StateConflict, cause: causes.join(". "), remedies }
+    }
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
 impl Cause {
     /// The state that may be the disk's own.
     fn candidate(&self) -> Option<&Path> {
@@ -139,7 +172,7 @@ impl fmt::Display for Cause {
                 "has the same identity as a disk of another server, because one was restored from a backup. Stop that server",
             ),
             Self::Registered => f.write_str(
-                "has persistent reservations as a separate LUN, which this LUN would not enforce. Insert it with --read-only",
+                "has persistent reservations as a separate LUN, which this LUN would not enforce",
             ),
         }
     }

@@ -90,7 +90,7 @@ fn seeds() -> std::ops::Range<u64> {
     if let Some(seed) = std::env::var("LUNKEEP_SEED").ok().and_then(|seed| seed.parse().ok()) {
         return seed..seed + 1;
     }
-    let full = std::env::var_os("LUNKEEP_FULL").is_some();
+    let full = std::env::var_os("LUNKEEP_TIER").is_some_and(|tier| tier == "long");
     let first = if full {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
         u64::try_from(now.as_micros()).unwrap()

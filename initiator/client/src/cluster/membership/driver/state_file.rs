@@ -4,11 +4,11 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use lunkeep_host::stable_file;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::keys::NodeId;
 use crate::cluster::membership::Durable;
-use crate::iscsi::engine::stable_file;
 
 const VERSION: u32 = 1;
 
@@ -36,7 +36,7 @@ pub enum StateFileError {
     #[error(
         "this node was number {kept} in its cluster, but is now number {number}. If it is the same node, write \
          `id = {kept}` in its [[node]], and likewise for the others. If it is a clone or a new node, give it an unused \
-         `id` and empty its whole state directory, {}", stable_file::folder(path).display()
+         `id` and empty its whole state directory, {}", lunkeep_host::replace::folder_of(path).display()
     )]
     Renumbered {
         /// The file.
@@ -84,7 +84,7 @@ impl StateFile {
     /// node.
     pub fn open(path: &Path, node: NodeId) -> Result<Self, StateFileError> {
         let error = |path: &Path, source| StateFileError::Io { path: path.to_owned(), source };
-        fs::create_dir_all(stable_file::folder(path)).map_err(|source| error(path, source))?;
+        fs::create_dir_all(lunkeep_host::replace::folder_of(path)).map_err(|source| error(path, source))?;
         let lock = path.with_extension("lock");
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(&lock);
         let file = file.map_err(|source| error(&lock, source))?;

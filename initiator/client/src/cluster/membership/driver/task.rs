@@ -231,6 +231,7 @@ impl Task {
             for event in &news {
                 match event {
                     Event::State(state) => drop(snapshot.states.insert(state.node, state.clone())),
+                    Event::View(view) => self.coordinators.winners.lock().note_view(view.epoch),
                     Event::Suspected(node) => self.coordinators.winners.lock().forget(*node),
                     Event::Usurped { known } => snapshot.unique = Some(Err(*known)),
                     _ => {}

@@ -24,7 +24,7 @@
 //! idempotent. If such a helper stays unreachable, the owner loses the LUN, because the reservation shows who
 //! holds it but not on whose behalf.
 //!
-//! [`Owner`] has no clock, session or socket. `tests/suites/claims/redirect.rs` runs it with `claim` against
+//! [`Owner`] has no clock, session or socket. `tests/suites/nodes/claims/redirect.rs` runs it with `claim` against
 //! the target's device server.
 //!
 //! The choice of a helper (the node daemon's policy) and the transport between nodes are handled elsewhere.

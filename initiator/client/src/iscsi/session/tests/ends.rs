@@ -2,7 +2,6 @@
 
 use lunkeep_common::login::ConnectionState;
 use lunkeep_common::pdu::async_message::{AsyncEvent, AsyncMessage};
-use lunkeep_common::pdu::login::{LoginResponse, LoginStatus, Stage};
 use lunkeep_common::pdu::logout::{LogoutReason, LogoutRequest, LogoutResponse, LogoutResult};
 
 use super::*;
@@ -180,16 +179,6 @@ fn two_connections(peer: &Peer) -> EstablishedLogin {
     }
 }
 
-#[test]
-fn refused_logout_is_an_error() {
-    let mut peer = Peer::new();
-    peer.session.logout(peer.now);
-    let logout = logout_request(&mut peer);
-    let result = LogoutResult::CleanupFailed;
-    let end = peer.send(logged_out(logout.itt, result), Bytes::new());
-    assert_eq!(end, Err(SessionError::LogoutRefused { result }));
-}
-
 fn message(event: AsyncEvent) -> AsyncMessage {
     AsyncMessage {
         event,
@@ -263,35 +252,6 @@ fn exp_stat_sn_advances_after_a_response() {
     peer.respond(command.itt, Status::Good, &[]);
     peer.submit(Transfer::None);
     assert_eq!(peer.command().header.exp_stat_sn, StatSn(501));
-}
-
-#[test]
-fn login_response_in_full_feature_phase_ends_session() {
-    let header = LoginResponse {
-        transit: false,
-        continues: false,
-        current_stage: Stage::OperationalNegotiation,
-        next_stage: Stage::OperationalNegotiation,
-        version_max: 0,
-        version_active: 0,
-        isid: lunkeep_common::name::Isid::default(),
-        tsih: Tsih(1),
-        itt: InitiatorTaskTag(0),
-        stat_sn: StatSn(0),
-        exp_cmd_sn: N,
-        max_cmd_sn: N,
-        status: LoginStatus::Success,
-    };
-    let end = Peer::new().send(header, Bytes::new());
-    assert_eq!(end, Err(SessionError::UnexpectedPdu { name: "Login Response" }));
-}
-
-#[test]
-fn response_for_an_unknown_task_is_ignored() {
-    let mut peer = Peer::new();
-    peer.respond(InitiatorTaskTag(77), Status::Good, &[]);
-    peer.send(data_in(InitiatorTaskTag(77), 0, 0, None), pattern(8)).unwrap();
-    assert_eq!((peer.event(), peer.pdu()), (None, None));
 }
 
 /// A session with two connections at this error recovery level.

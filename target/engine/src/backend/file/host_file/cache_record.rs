@@ -34,6 +34,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use lunkeep_host::{boot, instance};
 use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr};
 use rustix::io::Errno;
@@ -41,10 +42,10 @@ use rustix::time::{ClockId, clock_gettime};
 use sha2::{Digest, Sha256};
 
 use super::HostFile;
-use super::mount::{self, Doubt, Mount};
+use super::mount::{Doubt, Mount};
 use crate::backend::file::HostEnvironment;
 use crate::image::Environment;
-use crate::store::unflushed::WriteCache;
+use crate::store::write_cache::WriteCache;
 
 const ATTRIBUTE: &str = "user.lunkeep.cache";
 const VERSION: u8 = 1;
@@ -181,9 +182,8 @@ impl HostFile {
 
     /// The page cache that holds the file's unflushed writes. Blocks.
     pub(crate) fn write_cache(&self) -> Option<WriteCache> {
-        let boot = Some(HostEnvironment.boot_id()).filter(|boot| !boot.is_nil())?;
         Some(WriteCache {
-            id: format!("{boot}/{}", mount::instance(&self.file)),
+            id: instance::of_file(&self.file)?,
             qemu: None,
             has_lost_writes: self.cache.has_lost_writes.load(Ordering::Relaxed),
         })
@@ -205,12 +205,13 @@ impl HostFile {
     fn continue_cache_record(&self, is_recoverable: bool) -> Option<()> {
         let mount = Mount::of(&self.file).filter(|_| self.device.is_none())?;
         let found = self.file.metadata().ok()?;
-        let identity = identity(&found, mount, HostEnvironment.boot_id())?;
+        let identities = Vec::from_iter(boot::ids().filter_map(|boot| identity(&found, mount, boot)));
+        let identity = *identities.first()?;
         let record = Record::read(&self.file);
         let is_withdrawn = fgetxattr(&self.file, ATTRIBUTE, &mut [0_u8; 0][..]) == Err(Errno::NODATA);
         self.cache.has_lost_writes.fetch_or(is_withdrawn, Ordering::Relaxed);
         let is_untouched = |record: &Record| {
-            record.identity == identity && record.covers(&found) && !self.was_changed_elsewhere()
+            identities.contains(&record.identity) && record.covers(&found) && !self.was_changed_elsewhere()
         };
         let closed = record.filter(|record| record.is_closed && is_untouched(record));
         if record.is_some_and(|record| record.excludes(&found) || self.was_changed_elsewhere()) {
@@ -222,7 +223,7 @@ impl HostFile {
             fremovexattr(&self.file, ATTRIBUTE).ok()?;
         }
         let stayed_in_memory = super::sys::mark_inode(&self.file);
-        let unclosed = record.filter(|record| !record.is_closed && record.identity == identity);
+        let unclosed = record.filter(|record| !record.is_closed && identities.contains(&record.identity));
         let written_back = unclosed.map(|record| {
             mount.check_write_back(
                 &self.file,

@@ -11,6 +11,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use lunkeep_host::descriptors;
 use parking_lot::Mutex;
 use rustix::fs::{
     Advice, AtFlags, Mode, OFlags, StatxFlags, fadvise, fcntl_getfl, fcntl_setfl, major, minor, open, statx,
@@ -19,7 +20,6 @@ use rustix::fs::{
 use super::{disable_atime, sys};
 use crate::backend::buffer::Buffer;
 use crate::image::Extent;
-use crate::store::files::descriptors;
 
 /// Longest bounce buffer of a read.
 const READ_CHUNK: usize = 1 << 20;

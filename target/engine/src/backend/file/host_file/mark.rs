@@ -9,6 +9,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use lunkeep_host::mounts::is_mount_root;
+use lunkeep_host::{Answer, replaced};
 use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, getxattr};
 use rustix::io::Errno;
 
@@ -17,7 +19,7 @@ use crate::image::BlockFile as _;
 use crate::store::Naa;
 use crate::store::claims::ImageId;
 
-const ATTRIBUTE: &str = "user.lunkeep.lun";
+const ATTRIBUTE: &str = replaced::MARK;
 /// Enough for the numbers and `PATH_MAX`.
 const VALUE_LEN_MAX: usize = 96 + 4096;
 /// The errors of getxattr(2) for a missing file, and for an attribute that is missing, foreign or forbidden.
@@ -88,6 +90,34 @@ impl HostFile {
     #[doc(hidden)]
     pub fn remove_mark(&self) -> io::Result<()> {
         Ok(fremovexattr(&self.file, ATTRIBUTE)?)
+    }
+
+    /// Whether a command has [replaced] the content, but could not record that in the disk's state.
+    #[doc(hidden)]
+    pub fn was_replaced(&self) -> bool {
+        replaced::is_noted(&self.file)
+    }
+
+    /// Notes a replacement if this file is mounted without its directory, and lacks the mark of the LUN `naa`. A
+    /// command outside the container cannot leave the note if the previous file was deleted first.
+    #[doc(hidden)]
+    pub fn note_replacement_if_unmarked(&self, naa: Naa) {
+        if is_mount_root(&self.path) != Answer::Yes {
+            return;
+        }
+        let mark = read(&self.path).ok().flatten();
+        let is_marked = mark.is_some_and(|mark| mark.naa == naa && mark.is_elsewhere);
+        if !is_marked {
+            // This fails on a file system without extended attributes, where a missing mark proves nothing.
+            drop(replaced::write_note(&self.file));
+        }
+    }
+
+    /// Ends [`Self::was_replaced`].
+    #[doc(hidden)]
+    pub fn acknowledge_replacement(&self) -> io::Result<()> {
+        self.renew_cache_record();
+        replaced::acknowledge(&self.file)
     }
 
     /// Records that this file is the LUN `naa` under the name `path`. A failure is only logged.

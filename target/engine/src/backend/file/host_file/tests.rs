@@ -5,6 +5,7 @@ use std::process::Command;
 use uuid::Uuid;
 
 use super::*;
+use crate::backend::file::HostEnvironment;
 use crate::image::sidecar::{Mark, MetadataSidecar, PAGE_WORDS};
 
 fn folder() -> tempfile::TempDir {
@@ -15,6 +16,17 @@ fn read(file: &HostFile, offset: u64, len: usize) -> Vec<u8> {
     let mut buf = vec![0xee; len];
     file.read_exact_at(&mut buf, offset).unwrap();
     buf
+}
+
+/// A sync leaves no trace that a test could see without root. But the kernel refuses to sync `/dev/null`
+/// (EINVAL in fdatasync(2)), so the error shows that it was asked.
+#[test]
+fn sync_reaches_the_kernel_and_returns_its_error() {
+    let folder = folder();
+    let mut file = HostFile::create_new(&folder.path().join("f.raw")).unwrap();
+    file.sync_data().unwrap();
+    file.file = Arc::new(File::open("/dev/null").unwrap());
+    assert_eq!(file.sync_data().unwrap_err().kind(), io::ErrorKind::InvalidInput);
 }
 
 #[test]
@@ -110,21 +122,11 @@ fn file_lock_allows_one_writer_or_many_readers() {
     HostFile::open(&path, Access::ReadOnly).unwrap();
 }
 
-/// Creates a test image, or returns `None` if QEMU is not installed.
-fn file_for_qemu(folder: &tempfile::TempDir) -> Option<PathBuf> {
-    if Command::new("qemu-io").arg("--version").output().is_err() {
-        println!("skipped: qemu-io is not installed");
-        // Append to the skip list that `tests/run` reads; this crate cannot use the harness's `report::skip`.
-        if let Some(list) = std::env::var_os("LUNKEEP_SKIPS") {
-            let line = format!("{}\tqemu-io not found\n", std::thread::current().name().unwrap_or("main"));
-            let mut list = OpenOptions::new().append(true).open(list).unwrap();
-            io::Write::write_all(&mut list, line.as_bytes()).unwrap();
-        }
-        return None;
-    }
+/// Creates an image for the tests that run `qemu-io`.
+fn file_for_qemu(folder: &tempfile::TempDir) -> PathBuf {
     let path = folder.path().join("f.raw");
     HostFile::create_new(&path).unwrap().set_len(1 << 20).unwrap();
-    Some(path)
+    path
 }
 
 /// The error output of QEMU opening the file for reading (`-r`) or writing; empty on success.
@@ -137,9 +139,10 @@ fn qemu_opens(path: &Path, args: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn writer_locks_out_qemu() {
     let folder = folder();
-    let Some(path) = file_for_qemu(&folder) else { return };
+    let path = file_for_qemu(&folder);
     let file = HostFile::open(&path, Access::ReadWrite).unwrap();
     // Opening and closing another descriptor must not release the lock.
     drop(File::open(&path).unwrap());
@@ -150,9 +153,10 @@ fn writer_locks_out_qemu() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn read_only_lock_lets_qemu_read_but_not_write() {
     let folder = folder();
-    let Some(path) = file_for_qemu(&folder) else { return };
+    let path = file_for_qemu(&folder);
     let refused = || qemu_opens(&path, &[]).contains("\"write\" lock");
     let first = HostFile::open(&path, Access::ReadOnly).unwrap();
     let second = HostFile::open(&path, Access::ReadOnly).unwrap();
@@ -197,9 +201,10 @@ fn lock_error_names_the_holder() {
 }
 
 #[test]
+#[ignore = "system tier"]
 fn qemu_locks_are_honoured() {
     let folder = folder();
-    let Some(path) = file_for_qemu(&folder) else { return };
+    let path = file_for_qemu(&folder);
     for (args, others_read) in [(&[][..], false), (&["-r"], true)] {
         let mut qemu = Command::new("qemu-io")
             .args(args)
@@ -262,20 +267,24 @@ fn stale_sidecar_file_is_ignored() {
     }
     killed.flushes(mark.flush).unwrap();
     drop(killed);
-    assert_eq!(sidecar().resume(Mark { flush: 6, ..mark }).unwrap().len(), 3, "pages lost mid-flush");
+    assert_eq!(
+        sidecar().resume(Mark { flush: 6, ..mark }, &HostEnvironment).unwrap().len(),
+        3,
+        "pages lost mid-flush"
+    );
     let found = sidecar();
     let bytes_of = |page| found.page(page).map(|bytes| (page, bytes[0], bytes[4095])).unwrap();
-    let left: Vec<_> = found.resume(mark).unwrap().into_iter().map(bytes_of).collect();
+    let left: Vec<_> = found.resume(mark, &HostEnvironment).unwrap().into_iter().map(bytes_of).collect();
     assert_eq!(left, [(0, 4, 4), (4096, 3, 3), (9_999, 2, 2)]);
     let copy = Mark { flush: 5, ..mark };
     for others in
         [Mark { session: other, ..mark }, Mark { boot: other, ..mark }, copy, Mark { flush: 8, ..mark }]
     {
-        assert!(sidecar().resume(others).unwrap().is_empty(), "{others:?}");
+        assert!(sidecar().resume(others, &HostEnvironment).unwrap().is_empty(), "{others:?}");
     }
     let next = sidecar();
     next.begin(Mark { session: other, ..mark });
-    assert!(sidecar().resume(mark).unwrap().is_empty() && file.has_sidecar());
+    assert!(sidecar().resume(mark, &HostEnvironment).unwrap().is_empty() && file.has_sidecar());
     next.end();
     assert!(!file.has_sidecar());
 }
@@ -340,7 +349,10 @@ fn torn_metadata_sidecar_is_ignored() {
     ] {
         let mixed = [&mark_of[..4096], &map_of[4096..8192], &pages_of[8192..last], &last_of[last..]].concat();
         left.write_all_at(&mixed, 0).unwrap();
-        assert_eq!(MetadataSidecar::new(file.clone(), 2).resume(mark).unwrap().len(), counts);
+        assert_eq!(
+            MetadataSidecar::new(file.clone(), 2).resume(mark, &HostEnvironment).unwrap().len(),
+            counts
+        );
     }
 }
 

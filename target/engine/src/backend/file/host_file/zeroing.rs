@@ -10,7 +10,8 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustix::fs::{FallocateFlags, OFlags, SeekFrom, fallocate, fstatfs, seek};
+use lunkeep_host::file_system::Kind;
+use rustix::fs::{FallocateFlags, OFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 
 use super::{HostFile, sys};
@@ -28,9 +29,6 @@ const SCAN: u64 = 1 << 20;
 
 /// The usual file system block size; also the buffer alignment for direct I/O.
 const PAGE: usize = 4096;
-
-/// From `linux/magic.h`.
-const RAMFS_MAGIC: u32 = 0x8584_58f6;
 
 /// Pages per `mincore` call.
 const RESIDENCY_PAGES: u64 = 4096;
@@ -202,8 +200,7 @@ impl HostFile {
     }
 
     pub(super) fn is_on_ramfs(&self) -> bool {
-        let ask =
-            || fstatfs(&self.file).is_ok_and(|fs| i128::from(fs.f_type) & 0xffff_ffff == RAMFS_MAGIC.into());
+        let ask = || Kind::of(&self.file) == Kind::Ramfs;
         self.device.is_none() && *self.is_ramfs.get_or_init(ask)
     }
 

@@ -9,26 +9,39 @@ use crate::settings::access::AccessRules;
 use crate::settings::config::tables::{At, Chap, Initiator, Protection, Target};
 use crate::settings::model::{LunSource, TargetSpec};
 use crate::settings::secret;
+use crate::settings::spec::UserSecrets;
 use crate::settings::spec::{Authentication, Credential};
+use crate::topology::access::Ties;
 use crate::topology::access::{Entry, Grant, ReadOnly, Selector};
 
 impl Resolver<'_> {
     pub(super) fn access(&mut self, table: &Target, luns: &BTreeMap<u16, LunSource>) -> AccessRules {
         let authentication = self.authentication(&table.chap, table.mutual_chap.as_ref());
         let mut rules = AccessRules { authentication, ..AccessRules::default() };
+        let mut ties = Ties::default();
         for initiator in &table.initiator {
             let own = initiator.get_ref();
             let grant = self.grant(own, luns);
             let authentication = Some(self.authentication(&own.chap, own.mutual_chap.as_ref()));
             let authentication = authentication.filter(|own| *own != Authentication::None);
             let Some(selector) = self.selector(initiator) else { continue };
-            if let Err(reason) = rules.insert(selector, Entry { grant, authentication }) {
+            if let Err(reason) = rules.insert(&mut ties, selector, Entry { grant, authentication }) {
                 let at = own.name.as_ref().map_or(initiator.span(), At::span);
                 self.problem(at, reason.to_string(), "put all its LUNs into one [[target.initiator]]");
             }
         }
         rules.sources = self.sources(table.allow_from.as_ref());
         rules.one_port_per_name = table.one_port_per_name;
+        if let Some(numbers) = &table.read_only_luns {
+            rules.read_only_luns = numbers.get_ref().iter().copied().collect();
+            for number in rules.read_only_luns.iter().filter(|number| !luns.contains_key(number)) {
+                self.problem(
+                    numbers.span(),
+                    format!("this target has no LUN {number}"),
+                    "name LUNs of this target",
+                );
+            }
+        }
         let others = table.others.as_ref().and_then(|text| self.parsed(text));
         AccessRules { others: others.unwrap_or(rules.others), ..rules }
     }
@@ -69,9 +82,10 @@ impl Resolver<'_> {
 
     /// Checks that no mutual CHAP secret equals a user's secret on any target.
     pub(super) fn own_secrets(&mut self, discovery: &Authentication, targets: &[TargetSpec]) {
-        let all = || targets.iter().flat_map(|target| target.access.authentications()).chain([discovery]);
+        let all = targets.iter().flat_map(|target| target.access.authentications()).chain([discovery]);
+        let users = UserSecrets::of(all);
         for (at, authentication) in std::mem::take(&mut self.mutual) {
-            self.keep(at, authentication.check_own_secret(all()));
+            self.keep(at, users.check_mutual(&authentication));
         }
     }
 

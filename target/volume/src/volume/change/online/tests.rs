@@ -14,7 +14,6 @@ use super::*;
 use crate::backend::SwappableDisk;
 use crate::image::{BlockStatus, DiskError, Geometry};
 use crate::settings::lun::LunSettings;
-use crate::store::StateLocation;
 use crate::volume::open::PendingLun;
 
 fn settings(folder: &Path, name: &str) -> LunSettings {
@@ -26,8 +25,7 @@ fn spec(folder: &Path, name: &str) -> LunSpec {
 }
 
 fn lun(folder: &Path, name: &str, parents: &Arc<ParentFolders>) -> Arc<PreparedLun> {
-    let opened =
-        PendingLun::open_image(&settings(folder, name), &StateLocation::BesideImage, parents, "LUN 0", &[]);
+    let opened = PendingLun::alone(&settings(folder, name), parents);
     opened.unwrap().lun().clone()
 }
 

@@ -17,7 +17,7 @@ pub struct Tree {
 
 impl Tree {
     /// Builds the tree from the parent links in the snapshots' files.
-    pub fn of(Volume { image, format, chain, depth, catalog }: &Volume) -> Self {
+    pub fn of(Volume { image, format, chain, depth, catalog, .. }: &Volume) -> Self {
         let parent_of = |name: &str| {
             let link = host_children::link_at(&file_of(image, name), *format).ok()??;
             let files = link

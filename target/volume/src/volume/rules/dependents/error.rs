@@ -3,10 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use lunkeep_common::text::shell;
-
 use crate::backend::file::{HostFileError, host_children, host_parents};
 use crate::image::Format;
+use crate::refusal::{CTL, Code, Refusal, Remedy};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::StoreError;
 
@@ -18,21 +17,11 @@ const NAMED_MAX: usize = 5;
 pub enum DependentsError {
     #[error("{} based on it", subject(.0))]
     Children(Vec<PathBuf>),
-    #[error(
-        "{} recorded as based on it and cannot be found or read as its child. Mount or restore what you still \
-         need; to give up the rest, run `lunkeep-target image forget {}`",
-        subject(children),
-        word(parent)
-    )]
+    #[error("{}", self.refusal())]
     Missing { parent: PathBuf, children: Vec<PathBuf> },
     #[error("{} recorded as based on it, and this user lacks the permission to check that", subject(.0))]
     Denied(Vec<PathBuf>),
-    #[error(
-        "its child has no checksum of it, and would refuse the changed file. First run \
-         `lunkeep-target image rebase --parent {} {}`",
-        word(parent),
-        word(child)
-    )]
+    #[error("{}", self.refusal())]
     NoChecksum { parent: PathBuf, child: PathBuf },
     #[error("it is snapshot {name} of {}", image.display())]
     Snapshot { name: String, image: PathBuf },
@@ -50,10 +39,6 @@ impl From<StoreError> for DependentsError {
     }
 }
 
-fn word(path: &Path) -> String {
-    shell(&path.to_string_lossy())
-}
-
 pub(super) fn list(paths: &[PathBuf]) -> String {
     let names: Vec<_> = paths.iter().take(NAMED_MAX).map(|path| path.to_string_lossy()).collect();
     match paths.len() - names.len() {
@@ -67,14 +52,34 @@ fn subject(paths: &[PathBuf]) -> String {
 }
 
 impl DependentsError {
-    /// Advice to append to the error message when dependent images prevent a deletion.
-    pub(crate) const fn advice(&self) -> &'static str {
+    fn refusal(&self) -> Refusal {
         match self {
-            Self::Children(_) => {
-                ". Remove such images, unless other images are based on them, or detach them with `ctl lun detach` or \
-                 `image convert`"
+            Self::Missing { parent, children } => {
+                let cause = "recorded as based on it and cannot be found or read as its child";
+                Refusal::new(Code::HasDependents, format_args!("{} {cause}", subject(children)))
+                    .advise("mount or restore what you still need")
+                    .or(Remedy::on_image("give up the rest", &["forget"], parent))
             }
-            _ => "",
+            Self::NoChecksum { parent, child } => {
+                let words = ["rebase", "--parent", &parent.to_string_lossy()];
+                Refusal::new(
+                    Code::HasDependents,
+                    "its child has no checksum of it, and would refuse the changed file",
+                )
+                .or(Remedy::on_image("first record one", &words, child))
+            }
+            _ => Refusal::new(Code::HasDependents, self),
+        }
+    }
+
+    /// The refusal to delete the image.
+    pub(crate) fn against_removal(&self) -> Refusal {
+        match self {
+            Self::Children(_) => self
+                .refusal()
+                .advise("remove such images, unless other images are based on them")
+                .advise("detach them"),
+            _ => self.refusal(),
         }
     }
 
@@ -82,7 +87,7 @@ impl DependentsError {
     pub fn explain(&self, image: &Path, option: &str) -> String {
         let way_out = match self {
             Self::Missing { .. } | Self::Search(_) => String::new(),
-            _ => format!(". For a copy that can be changed, run `{}`", copy_command(&real_name(image))),
+            _ => format!("; {}", copy_remedy(&real_name(image)).for_terminal(&CTL)),
         };
         let loss = match self {
             Self::Snapshot { .. } => "destroys that snapshot",
@@ -93,20 +98,36 @@ impl DependentsError {
 
     /// Converts this error into the error for serving `image` as a writable LUN.
     pub(crate) fn of_lun(&self, image: &Path) -> HostFileError {
-        let reason = self.explain(image, "The option ro serves it read-only; break_children");
-        let source = io::Error::other(format!("cannot be served writable: {reason}"));
+        let loss = match self {
+            Self::Snapshot { .. } => "destroy that snapshot",
+            _ => "make its children unusable",
+        };
+        let mut refusal = self.refusal().about("cannot be served writable");
+        if !matches!(self, Self::Missing { .. } | Self::Search(_)) {
+            refusal = refusal.or(copy_remedy(&real_name(image)));
+        }
+        let refusal = refusal
+            .or(Remedy::option("serve it read-only", "read_only"))
+            .or(Remedy::option(loss, "break_children"));
+        let source = io::Error::other(refusal);
         HostFileError::Io { path: image.into(), source }
     }
 }
 
-/// The command that copies the canonical path `image` to the user's working directory.
-fn copy_command(image: &Path) -> String {
+/// To copy the canonical path `image` to the user's working directory.
+fn copy_remedy(image: &Path) -> Remedy {
     let link = |format| host_children::link_at(image, format).ok().flatten();
     let names = [Format::Vhdx, Format::Vhd].into_iter().filter_map(link).flat_map(|link| link.names);
     let parent =
         names.flat_map(|name| host_parents::candidates(folder_of(image), &[], &name)).flatten().next();
     let elsewhere = parent.as_deref().map(folder_of).filter(|folder| !folder.starts_with(folder_of(image)));
-    let parent_dir = elsewhere.map(|folder| format!("--parent-dir {} ", word(folder))).unwrap_or_default();
+    let parent_dir = elsewhere.map(Path::to_string_lossy);
+    let source = image.to_string_lossy();
     let copy = format!("copy-of-{}.vhdx", image.file_stem().unwrap_or_default().to_string_lossy());
-    format!("lunkeep-target image convert {parent_dir}{} {}", word(image), shell(&copy))
+    let mut words = vec!["lunkeep-target", "image", "convert"];
+    if let Some(folder) = &parent_dir {
+        words.extend(["--parent-dir", folder]);
+    }
+    words.extend([&*source, &copy]);
+    Remedy::command("make a copy that can be changed", &words)
 }

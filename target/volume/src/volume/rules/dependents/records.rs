@@ -10,6 +10,8 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_host::access::can_make_files_in;
+use lunkeep_host::replace::{file_at, leads_to};
 use uuid::Uuid;
 
 use super::gone;
@@ -18,9 +20,7 @@ use crate::backend::file::{HostFile, ParentFolders, bounded, host_children};
 use crate::image::{BlockFile, DiskFormat, Format};
 use crate::settings::paths::{folder_of, real_name};
 use crate::store::children::{self, ChildRecord};
-use crate::store::files::can_make_files_in;
 use crate::store::mounts::is_mount_point;
-use crate::store::replace::{file_at, leads_to};
 use crate::store::{StateLocation, StoreError, snapshots};
 use crate::volume::rules::backing::parent_name;
 

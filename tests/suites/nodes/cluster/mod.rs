@@ -1,0 +1,34 @@
+//! Tests the node daemon: its policy in simulated clusters, and real daemons on loopback.
+
+mod agents;
+mod blocks;
+mod changes;
+mod cleanup;
+mod copies;
+mod fixture;
+mod formatted;
+mod lease;
+mod migration;
+mod networks;
+mod orders;
+mod pair;
+mod postgresql;
+mod processes;
+mod readiness;
+mod redirect;
+mod reinstall;
+mod reload;
+mod restore;
+mod runaways;
+mod scale;
+mod secret;
+mod several;
+mod shapes;
+mod shared;
+mod simulation;
+mod site;
+mod trials;
+mod unkillable;
+mod upgrade;
+mod visibility;
+mod world;
