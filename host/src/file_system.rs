@@ -58,6 +58,13 @@ impl Kind {
             _ => Self::Other,
         }
     }
+
+    /// Whether `SEEK_DATA` is known to find writes that are only in the page cache. The local file systems look
+    /// there, and the clients of NFS and SMB write them back first. FUSE does neither (`fuse_lseek` in Linux).
+    #[must_use]
+    pub const fn reports_cached_writes(self) -> bool {
+        !matches!(self, Self::Other)
+    }
 }
 
 /// The drivers that have a directory in `/sys/fs` for each file system, from its first mount to its last unmount.

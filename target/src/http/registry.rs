@@ -53,7 +53,11 @@ pub(crate) fn locate(socket: PathBuf) -> PathBuf {
 
 /// The control sockets of this user's running servers.
 pub(crate) fn sockets() -> io::Result<Vec<PathBuf>> {
-    runtime::existing()?.map_or(Ok(Vec::new()), |directory| sockets_in(&directory))
+    let mut sockets = Vec::new();
+    for directory in runtime::existing()? {
+        sockets.extend(sockets_in(&directory)?);
+    }
+    Ok(sockets)
 }
 
 fn sockets_in(directory: &Path) -> io::Result<Vec<PathBuf>> {

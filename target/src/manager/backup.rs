@@ -32,8 +32,8 @@ use crate::store::snapshots::{Catalog, is_backup};
 use crate::volume::backup::config;
 use crate::volume::backup::directory::random_tag;
 use crate::volume::backup::golden::{self, Goldens};
-use crate::volume::backup::in_place::Layout;
 use crate::volume::backup::model::{CaptureRequest, Captured, CapturedLun};
+use crate::volume::backup::rebuild::Layout;
 use crate::volume::lun::PreparedLun;
 use crate::volume::parallel::parallel_map;
 
@@ -189,6 +189,7 @@ impl Manager {
             goldens: goldens.described.clone(),
             notes,
             skipped,
+            lab: describe::lab(&self.inventory, &self.configuration.running()),
         };
         Ok((captured, Running { luns, goldens, capture }))
     }

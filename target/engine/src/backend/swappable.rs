@@ -238,6 +238,15 @@ impl SwappableDisk {
         self.state.lock().keeps_discard_zeroes = true;
     }
 
+    /// The geometry of the image itself, whatever the LUN's options show to initiators.
+    #[doc(hidden)]
+    pub fn image_geometry(&self) -> Geometry {
+        let state = self.state.lock();
+        // A disk that wraps a backend can be resized without a swap, so ask the backend for its geometry.
+        let backend = state.disk.as_deref().and_then(super::blocking::backend_of);
+        backend.map_or(state.geometry, |it| it.geometry())
+    }
+
     /// The value that was given to [`Self::physical_block`].
     #[doc(hidden)]
     pub fn chosen_physical_block(&self) -> Option<u32> {
@@ -539,10 +548,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 impl Disk for SwappableDisk {
     /// The geometry of the current disk, or of the last disk if none is open.
     fn geometry(&self) -> Geometry {
-        let state = self.state.lock();
-        // A disk that wraps a backend can be resized without a swap, so ask the backend for its geometry.
-        let backend = state.disk.as_deref().and_then(super::blocking::backend_of);
-        let geometry = backend.map_or(state.geometry, |it| it.geometry());
+        let geometry = self.image_geometry();
         let physical = self.chosen_physical_block().unwrap_or(geometry.physical_block);
         let thin = geometry.thin && !self.no_unmap();
         Geometry { physical_block: physical.max(geometry.logical_block), thin, ..geometry }

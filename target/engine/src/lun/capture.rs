@@ -4,7 +4,8 @@
 //! The write waits for that read, and for the file only if the queue is full. The `reader` takes each block from
 //! the file if it is there, and otherwise from the LUN.
 //!
-//! Whatever goes wrong ends the backup (`failure`) and lets the writes go on. A capture holds its LUNs weakly,
+//! Whatever goes wrong ends the backup of the LUN, or of all (`failure`), and lets the writes go on.
+//! A capture holds its LUNs weakly,
 //! so it keeps no image or state open.
 
 mod failure;
@@ -66,6 +67,11 @@ impl Capture {
         let backend = backend::open(disk, IoEngine::Threads, Pool::new());
         let medium = Medium::new(name, &backend, Arc::default(), self.scratch.clone());
         FrozenDisk { medium, _backend: Some(backend), changed: None, since: Vec::new() }
+    }
+
+    /// Fails if the whole capture has.
+    pub fn check(&self) -> Result<(), CaptureError> {
+        self.scratch.failure.check()
     }
 
     /// Waits until the capture has failed.

@@ -58,6 +58,8 @@ const NUMBERS: &str = "numbers.json";
 const PARAMETERS: &str = "parameters.json";
 const PORTS: &str = "ports.json";
 const LOCK: &str = "lock";
+/// Space that is given up when the disk must leave a full file system.
+pub const RESERVE: &str = "reserve";
 /// See [`migration`].
 const MOVED: &str = "moved.json";
 /// See [`relocation`].

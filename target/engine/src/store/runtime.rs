@@ -34,9 +34,23 @@ pub fn create_private(directory: PathBuf) -> io::Result<PathBuf> {
     }
 }
 
-/// The runtime directory, if it is enabled and exists.
-pub fn existing() -> io::Result<Option<PathBuf>> {
-    directory().filter(|directory| directory.exists()).map(checked).transpose()
+/// The runtime directories in which this user's servers may have registered. cron does not set the variable that
+/// a login session has, so each must also look in the directory of the other.
+pub fn existing() -> io::Result<Vec<PathBuf>> {
+    let Some(own) = directory() else { return Ok(Vec::new()) };
+    let mut found = Vec::new();
+    if own.exists() {
+        found.push(checked(own.clone())?);
+    }
+    let usual = [without_session(), format!("/run/user/{}/lunkeep", geteuid().as_raw()).into()];
+    if usual.contains(&own) && std::env::var_os(VARIABLE).is_none() {
+        found.extend(usual.into_iter().filter(|other| *other != own).filter_map(|other| checked(other).ok()));
+    }
+    Ok(found)
+}
+
+fn without_session() -> PathBuf {
+    format!("/tmp/lunkeep-{}", geteuid().as_raw()).into()
 }
 
 fn directory() -> Option<PathBuf> {
@@ -49,12 +63,7 @@ fn directory() -> Option<PathBuf> {
     // After `su` the variable may still name the directory of another user.
     let session = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let session = session.filter(|path| path.is_absolute() && path.metadata().is_ok_and(|own| is_own(&own)));
-    Some(
-        session.map_or_else(
-            || format!("/tmp/lunkeep-{}", geteuid().as_raw()).into(),
-            |path| path.join("lunkeep"),
-        ),
-    )
+    Some(session.map_or_else(without_session, |path| path.join("lunkeep")))
 }
 
 /// Checks that the directory is private: another user with write access could redirect this user's commands.

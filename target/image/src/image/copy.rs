@@ -1,22 +1,24 @@
-//! Copies one disk to another, skipping zeros. Threads read ahead, which spreads the decoding of a compressed
-//! image over the processors. The caller's thread writes, in ascending order.
+//! The one copier, for conversions, clones, backups and restores. It writes only what differs from the
+//! destination's earlier content, so zeros take no space in a new image.
 
-use std::collections::VecDeque;
+mod read_ahead;
+
 use std::io::IoSlice;
 use std::ops::{ControlFlow, Range};
-use std::sync::mpsc;
-use std::thread::{self, Scope};
+use std::sync::Arc;
+use std::thread;
 
+use lunkeep_common::compare::is_zero;
+
+use self::read_ahead::{ReadAhead, Step};
 use super::{BlockStatus, Disk, DiskError};
 
 /// Bytes read at a time.
 const STEP: u64 = 1 << 20;
-/// Granularity of zero detection: the usual file system block size.
+/// The unit of comparison: the usual block size of file systems, and a multiple of every sector size.
 const PIECE: usize = 4096;
 /// Threads that read or decode. More would only wait for the one that writes.
 const THREADS_MAX: u8 = 8;
-/// Steps that each thread reads ahead.
-const AHEAD: usize = 2;
 
 /// Why a copy did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -32,6 +34,220 @@ pub enum CopyError {
     Stopped,
 }
 
+/// The destination of a copy.
+pub trait Sink {
+    /// Stores `data` at `offset`.
+    ///
+    /// # Errors
+    /// Any error ends the copy.
+    fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), DiskError>;
+
+    /// Makes `range` read as zeros.
+    ///
+    /// # Errors
+    /// Any error ends the copy.
+    fn zero(&mut self, range: Range<u64>) -> Result<(), DiskError> {
+        let zeros = vec![0; step_len(0..STEP)];
+        let mut offset = range.start;
+        while offset < range.end {
+            let len = step_len(offset..range.end);
+            self.write(offset, &zeros[..len])?;
+            offset += len as u64;
+        }
+        Ok(())
+    }
+}
+
+impl Sink for &dyn Disk {
+    fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
+        self.write_at(&[IoSlice::new(data)], offset)
+    }
+
+    fn zero(&mut self, range: Range<u64>) -> Result<(), DiskError> {
+        self.write_zeroes(range.start, range.end - range.start, true)
+    }
+}
+
+/// What the destination holds before the copy.
+#[derive(Clone, Copy, Debug)]
+pub enum Before<'a> {
+    /// Nothing, as in a new image.
+    Zeros,
+    /// The content of this disk, and zeros beyond its end.
+    Disk(&'a dyn Disk),
+    /// Anything, so that zeros must be written too.
+    Unknown,
+}
+
+/// What a piece of the destination needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    None,
+    Zeros,
+    Data,
+}
+
+/// Makes ranges of a destination equal to those of a source. It does not flush.
+pub struct Copier<'a> {
+    sink: &'a mut dyn Sink,
+    before: Before<'a>,
+    /// Receives the offset that has been reached, and may cancel the copy.
+    progress: &'a mut dyn FnMut(u64) -> ControlFlow<()>,
+    /// The earlier content of the current step.
+    old: Vec<u8>,
+    changed: u64,
+}
+
+impl<'a> Copier<'a> {
+    /// A copier that writes to `sink`.
+    pub fn new(
+        sink: &'a mut dyn Sink,
+        before: Before<'a>,
+        progress: &'a mut dyn FnMut(u64) -> ControlFlow<()>,
+    ) -> Self {
+        Self { sink, before, progress, old: Vec::new(), changed: 0 }
+    }
+
+    /// The bytes that have been written or zeroed.
+    #[must_use]
+    pub const fn changed(&self) -> u64 {
+        self.changed
+    }
+
+    /// Copies `range` of `from`, which is zero beyond its end. Threads read ahead, which spreads the decoding of
+    /// a compressed image over the processors. The caller's thread writes, in ascending order.
+    ///
+    /// # Errors
+    /// Fails if a read or write fails or the copy is cancelled, leaving a partial copy.
+    pub fn copy(&mut self, from: &dyn Disk, range: Range<u64>) -> Result<(), CopyError> {
+        thread::scope(|scope| {
+            let mut steps = ReadAhead::new(scope, from, range);
+            while let Some(step) = steps.next().map_err(CopyError::Read)? {
+                match step {
+                    Step::Zeros(range) => self.put_zeros(range)?,
+                    Step::Data(offset, data) => self.put_data(offset, data)?,
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Like [`Self::copy`], for the parts of `range` that one of `layers` does not inherit from its parent.
+    ///
+    /// # Errors
+    /// As [`Self::copy`].
+    pub fn copy_held(
+        &mut self,
+        from: &dyn Disk,
+        layers: &[Arc<dyn Disk>],
+        range: Range<u64>,
+    ) -> Result<(), CopyError> {
+        let mut start = range.start;
+        let mut offset = range.start;
+        while offset < range.end {
+            let (is_held, len) = held_by_any(layers, offset..range.end).map_err(CopyError::Read)?;
+            if !is_held {
+                self.copy(from, start..offset)?;
+                start = offset + len;
+            }
+            offset += len;
+        }
+        self.copy(from, start..offset)
+    }
+
+    /// Copies `data`, which the caller has read at `offset` of the source.
+    ///
+    /// # Errors
+    /// As [`Self::copy`].
+    pub fn put_data(&mut self, offset: u64, data: &[u8]) -> Result<(), CopyError> {
+        let has_old = self.read_old(offset, data.len())?;
+        let mut runs: Vec<(Change, Range<usize>)> = Vec::new();
+        for (index, piece) in data.chunks(PIECE).enumerate() {
+            let range = index * PIECE..index * PIECE + piece.len();
+            let change = if has_old && self.old[range.clone()] == *piece {
+                Change::None
+            } else if !is_zero(piece) {
+                Change::Data
+            } else if has_old || matches!(self.before, Before::Unknown) {
+                Change::Zeros
+            } else {
+                Change::None
+            };
+            match runs.last_mut() {
+                Some((last, run)) if *last == change => run.end = range.end,
+                _ => runs.push((change, range)),
+            }
+        }
+        for (change, run) in runs {
+            let start = offset + run.start as u64;
+            match change {
+                Change::None => {}
+                Change::Zeros => self.zero(start..offset + run.end as u64)?,
+                Change::Data => {
+                    self.changed += run.len() as u64;
+                    self.sink.write(start, &data[run]).map_err(CopyError::Write)?;
+                }
+            }
+        }
+        self.reached(offset + data.len() as u64)
+    }
+
+    /// Copies a range in which the source has only zeros.
+    ///
+    /// # Errors
+    /// As [`Self::copy`].
+    pub fn put_zeros(&mut self, range: Range<u64>) -> Result<(), CopyError> {
+        match self.before {
+            Before::Zeros => {}
+            Before::Unknown => self.zero(range.clone())?,
+            Before::Disk(old) => self.zero_data_of(old, range.clone())?,
+        }
+        self.reached(range.end)
+    }
+
+    fn zero_data_of(&mut self, old: &dyn Disk, range: Range<u64>) -> Result<(), CopyError> {
+        let mut offset = range.start;
+        while offset < range.end {
+            let (status, mut len) = status(old, offset..range.end).map_err(CopyError::Read)?;
+            if status == BlockStatus::Mapped {
+                let step = step_len(offset..offset + len);
+                if self.read_old(offset, step)? && !is_zero(&self.old) {
+                    // The rest of the run is zeroed unread, which frees whole blocks.
+                    self.zero(offset..offset + len)?;
+                } else {
+                    len = step as u64;
+                }
+            }
+            offset += len;
+            self.reached(offset)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the earlier content, unless it is unknown or unallocated. Returns whether it has.
+    fn read_old(&mut self, offset: u64, len: usize) -> Result<bool, CopyError> {
+        let Before::Disk(old) = self.before else { return Ok(false) };
+        let found = status(old, offset..offset + len as u64).map_err(CopyError::Read)?;
+        if found == (BlockStatus::Deallocated, len as u64) {
+            return Ok(false);
+        }
+        let within = usize::try_from(old.geometry().size - offset).unwrap_or(len).min(len);
+        self.old.resize(len, 0);
+        self.old[within..].fill(0);
+        old.read_at(&mut self.old[..within], offset).map_err(CopyError::Read)?;
+        Ok(true)
+    }
+
+    fn zero(&mut self, range: Range<u64>) -> Result<(), CopyError> {
+        self.changed += range.end - range.start;
+        self.sink.zero(range).map_err(CopyError::Write)
+    }
+
+    fn reached(&mut self, offset: u64) -> Result<(), CopyError> {
+        if (self.progress)(offset).is_break() { Err(CopyError::Stopped) } else { Ok(()) }
+    }
+}
+
 /// Copies all of `from` to `to`, which must be at least as large and all zeros. After each step, `progress`
 /// receives the offset reached and may cancel the copy. Does not flush.
 ///
@@ -39,81 +255,49 @@ pub enum CopyError {
 /// Fails if a read or write fails or the copy is cancelled, leaving a partial copy in `to`.
 pub fn copy(
     from: &dyn Disk,
-    to: &dyn Disk,
+    mut to: &dyn Disk,
     progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
 ) -> Result<(), CopyError> {
-    copy_with(from, &mut |offset, bytes| to.write_at(&[IoSlice::new(bytes)], offset), progress)
+    Copier::new(&mut to, Before::Zeros, progress).copy(from, 0..from.geometry().size)
 }
 
-/// Receives each run of data, with its offset.
-pub type Sink<'a> = dyn FnMut(u64, &[u8]) -> Result<(), DiskError> + 'a;
+/// The bytes at the start of `range` that one read takes.
+fn step_len(range: Range<u64>) -> usize {
+    let len = (range.end - range.start).min(STEP - range.start % STEP);
+    usize::try_from(len).unwrap_or_default()
+}
 
-/// Like [`copy`], for a destination that is not a [`Disk`].
-pub fn copy_with(
-    from: &dyn Disk,
-    write: &mut Sink<'_>,
-    progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
-) -> Result<(), CopyError> {
-    thread::scope(|scope| {
-        let readers: Vec<_> = (0..threads()).map(|_| Reader::start(scope, from)).collect::<Result<_, _>>()?;
-        let mut turns = readers.iter().cycle();
-        let (mut pending, mut spare) = (VecDeque::new(), Vec::new());
-        let size = from.geometry().size;
-        // The rest of the current run of data, which no reader has been asked for yet.
-        let mut run = 0..0;
-        loop {
-            if progress(pending.front().map_or(run.start, |(at, _)| *at)).is_break() {
-                return Err(CopyError::Stopped);
-            }
-            if run.is_empty() && run.end < size {
-                let (status, len) = from.block_status(run.end, size - run.end).map_err(CopyError::Read)?;
-                let end = run.end + len;
-                run = if status == BlockStatus::Deallocated { end..end } else { run.end..end };
-            } else if !run.is_empty()
-                && pending.len() < readers.len() * AHEAD
-                && let Some(reader) = turns.next()
-            {
-                let step = STEP.min(run.end - run.start);
-                let mut buf: Vec<u8> = spare.pop().unwrap_or_default();
-                buf.resize(usize::try_from(step).unwrap_or(0), 0);
-                // A reader ends early only by a panic, which the scope passes on.
-                drop(reader.requests.send((run.start, buf)));
-                pending.push_back((run.start, reader));
-                run.start += step;
-            } else if let Some((at, reader)) = pending.pop_front() {
-                let buf = reader.replies.recv().map_err(|_| CopyError::Stopped)?.map_err(CopyError::Read)?;
-                for data in data_runs(&buf) {
-                    write(at + data.start as u64, &buf[data]).map_err(CopyError::Write)?;
-                }
-                spare.push(buf);
-            } else {
-                return Ok(());
-            }
+/// The status at the start of `range`, and the length of that run. A disk is deallocated beyond its end.
+fn status(disk: &dyn Disk, range: Range<u64>) -> Result<(BlockStatus, u64), DiskError> {
+    let size = disk.geometry().size;
+    if range.start >= size {
+        return Ok((BlockStatus::Deallocated, range.end - range.start));
+    }
+    disk.block_status(range.start, size.min(range.end) - range.start)
+}
+
+/// Whether one of `layers` holds the start of `range`, and the length of that run.
+fn held_by_any(layers: &[Arc<dyn Disk>], range: Range<u64>) -> Result<(bool, u64), DiskError> {
+    let mut held = 0;
+    let mut inherited = range.end - range.start;
+    for layer in layers {
+        // A layer from before the disk has grown is shorter than the disk.
+        let end = layer.geometry().size.min(range.end);
+        if range.start >= end {
+            continue;
         }
-    })
+        match layer.holds(range.start, end - range.start)? {
+            (true, len) => held = held.max(len),
+            (false, len) => inherited = inherited.min(len),
+        }
+    }
+    Ok(if held > 0 { (true, held) } else { (false, inherited) })
 }
 
 /// The number of threads that read or decode a source.
 pub(super) fn threads() -> u8 {
     let processors = thread::available_parallelism().map_or(1, usize::from);
     u8::try_from(processors).unwrap_or(u8::MAX).min(THREADS_MAX)
-}
-
-/// A thread that fills buffers from the given offsets, in order. It ends when this is dropped.
-struct Reader {
-    requests: mpsc::Sender<(u64, Vec<u8>)>,
-    replies: mpsc::Receiver<Result<Vec<u8>, DiskError>>,
-}
-
-impl Reader {
-    fn start<'a>(scope: &'a Scope<'a, '_>, from: &'a dyn Disk) -> Result<Self, CopyError> {
-        let (requests, requested) = mpsc::channel();
-        let (reply, replies) = mpsc::channel();
-        let read = |(at, mut buf): (u64, Vec<u8>)| from.read_at(&mut buf, at).map(|()| buf);
-        let work = move || drop(requested.into_iter().map(read).try_for_each(|read| reply.send(read)));
-        let started = thread::Builder::new().name("read-ahead".into()).spawn_scoped(scope, work);
-        started.map(|_| Self { requests, replies }).map_err(|error| CopyError::Read(DiskError::Read(error)))
-    }
 }
 
 /// Returns the non-zero ranges of `bytes`, at a granularity of 4096 bytes.
@@ -135,8 +319,6 @@ pub fn data_runs(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> + '_ {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
     use crate::image::raw::open_with_blocks;
     use crate::image::{Access, BlockFile as _, MemoryFile};
@@ -171,21 +353,50 @@ mod tests {
         assert_eq!(to_file.allocated(), 4 * 4096);
     }
 
+    /// Records the step and the first byte of each write, and then truncates the source.
+    struct Truncating {
+        source: Arc<MemoryFile>,
+        written: Vec<(u64, u64)>,
+    }
+
+    impl Sink for Truncating {
+        fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
+            self.written.push((offset / STEP, u64::from(data[0])));
+            // No reader is this far ahead yet.
+            self.source.set_len(30 * STEP).map_err(DiskError::Write)
+        }
+    }
+
     #[test]
     fn steps_are_written_in_order_until_one_cannot_be_read() {
-        let (file, from) = raw(40 * STEP);
+        let (source, from) = raw(40 * STEP);
         for step in 0..40 {
             from.write_at(&[IoSlice::new(&vec![step; 1 << 20])], u64::from(step) * STEP).unwrap();
         }
-        let mut written = Vec::new();
-        let mut write = |at, bytes: &[u8]| {
-            written.push((at / STEP, u64::from(bytes[0])));
-            // No reader is this far ahead yet.
-            file.set_len(30 * STEP).map_err(DiskError::Write)
-        };
-        let result = copy_with(&*from, &mut write, &mut |_| ControlFlow::Continue(()));
+        let mut sink = Truncating { source, written: Vec::new() };
+        let mut proceed = |_| ControlFlow::Continue(());
+        let result = Copier::new(&mut sink, Before::Zeros, &mut proceed).copy(&*from, 0..40 * STEP);
         assert!(matches!(result, Err(CopyError::Read(_))), "{result:?}");
-        assert!(written.iter().copied().eq((1..30).map(|step| (step, step))), "{written:?}");
+        assert!(sink.written.iter().copied().eq((1..30).map(|step| (step, step))), "{:?}", sink.written);
+    }
+
+    #[test]
+    fn destination_with_data_becomes_equal_and_only_known_differences_count() {
+        let size = 3 * STEP;
+        let (_, from) = raw(size);
+        from.write_at(&[IoSlice::new(&[[1; PIECE], [0; PIECE], [2; PIECE]].concat())], 0).unwrap();
+        for is_known in [true, false] {
+            let (_, to) = raw(size);
+            to.write_at(&[IoSlice::new(&[1; 3 * PIECE])], 0).unwrap();
+            to.write_at(&[IoSlice::new(&[3; PIECE])], 2 * STEP).unwrap();
+            let before = if is_known { Before::Disk(&*to) } else { Before::Unknown };
+            let mut sink = &*to;
+            let mut proceed = |_| ControlFlow::Continue(());
+            let mut copier = Copier::new(&mut sink, before, &mut proceed);
+            copier.copy(&*from, 0..size).unwrap();
+            assert_eq!(copier.changed(), if is_known { 3 * PIECE as u64 } else { size });
+            assert_eq!(crate::image::tools::compare(&*from, &*to, &mut proceed).unwrap(), None);
+        }
     }
 
     #[test]

@@ -180,7 +180,7 @@ pub fn finish(
         // An heir must match the fingerprints in the children of `file`.
         vhd::set_ids(&**parent, if heir { vhd::ids(&**file)? } else { (now, Uuid::nil()) })?;
     } else {
-        vhdx::take_disk_metadata(parent, file, &with_content_guid(env, now))?;
+        vhdx::set_disk_metadata(parent, vhdx::disk_metadata(file)?, &with_content_guid(env, now))?;
         let next = final_identity(format, file, heir, &**env)?;
         format.expect_parent(file, now, next, env)?;
         format.set_identity(parent, next, env)?;

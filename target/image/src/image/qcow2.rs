@@ -74,7 +74,7 @@ pub fn needs_qemu(file: &dyn BlockFile, lineage: &Lineage) -> bool {
     needs(file) || ancestors(file, lineage).any(|found| needs(&*found.parent.file))
 }
 
-/// Gives `to`, an empty version 3 image without header extensions, the backing file of `from`.
+/// Gives `to`, an empty image without header extensions, the backing file of `from`.
 #[doc(hidden)]
 pub fn copy_backing(from: &dyn BlockFile, to: &dyn BlockFile) -> Result<(), OpenError> {
     let Some(BackingFile { name, format }) = Header::read(from)?.backing else { return Ok(()) };
@@ -86,14 +86,21 @@ pub fn copy_backing(from: &dyn BlockFile, to: &dyn BlockFile) -> Result<(), Open
     // Eight zeros end the extensions.
     extensions.resize(extensions.len().next_multiple_of(8) + 8, 0);
     let write = || {
-        let mut header_len = [0; 4];
-        to.read_exact_at(&mut header_len, 100)?;
-        let start = u64::from(u32::from_be_bytes(header_len));
+        let mut header = [0; HEADER_LEN];
+        to.read_exact_at(&mut header, 0)?;
+        let start = u64::from(if be32(&header, 4) == 3 { be32(&header, 100) } else { 72 });
         let name_at = start + extensions.len() as u64;
         to.write_all_at(&[&extensions, name.as_bytes()].concat(), start)?;
         to.write_all_at(&[&name_at.to_be_bytes()[..], &len_of(&name)].concat(), 8)
     };
     write().map_err(|error| OpenError::io(Format::Qcow2, "backing file", error))
+}
+
+/// The number of internal snapshots of the image in `file`.
+#[doc(hidden)]
+pub fn snapshots(file: &dyn BlockFile) -> std::io::Result<u32> {
+    let mut count = [0; 4];
+    file.read_exact_at(&mut count, 60).map(|()| u32::from_be_bytes(count))
 }
 
 /// The qcow2 files in the backing chain of `file`, as far as they can be found.

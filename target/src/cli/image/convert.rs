@@ -1,6 +1,5 @@
 //! `image convert`.
 
-use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -14,15 +13,13 @@ use super::dependents::ChildrenArgs;
 use super::error::{Error, Result, at, other};
 use super::open::{Destination, SourceArgs};
 use super::{NewImageArgs, OutputArgs, bytes, must_not_exist, rbd, work};
+use crate::backend::file::HostFile;
 use crate::backend::file::host_file::mark;
 use crate::backend::file::new_file::{Existing, NewFile, folder_of, place_of};
-use crate::backend::file::{HostEnvironment, HostFile};
 use crate::ceph::ImageName;
 use crate::cli::ceph_flags::CephFlags;
-use crate::image::copy::{CopyError, Sink, copy_with};
-use crate::image::{
-    Access, BlockFile, CreateOptions, Disk, DiskFormat, Environment, Format, Geometry, OpenErrorKind,
-};
+use crate::image::copy::{Before, Copier, CopyError};
+use crate::image::{Access, CreateOptions, Disk, DiskFormat, Format, Geometry, OpenErrorKind};
 use crate::settings::paths::real_name;
 use crate::store::lun_folder::refuse_reserved_name;
 use crate::store::lun_folder::transfer::{copy_to, would_lift_fences};
@@ -31,11 +28,12 @@ use crate::store::snapshots::refuse_deleted;
 use crate::store::{LunFolder, StateLocation};
 use crate::volume::change::state::with_registrations;
 use crate::volume::change::unserved;
+use crate::volume::create::new_image::{Blueprint, NewImage};
 use crate::volume::error::VolumeError;
 use crate::volume::formats;
 use crate::volume::open::sector_size;
 use crate::volume::rules::altered::refuse_partly_merged;
-use crate::volume::source::{Source, Space};
+use crate::volume::source::Source;
 
 /// Convert an image to another format or allocation type. Zeros take no space in the copy. The output file appears only when it
 /// is complete. A disk with registrations passes its identity and reservations on to the copy
@@ -123,18 +121,41 @@ impl Input {
         })
     }
 
-    fn copy(&self, args: &ConvertArgs, stop: &AtomicBool, write: &mut Sink<'_>) -> Result {
-        let size = self.disk.geometry().size;
-        work::with_progress(size, stop, |progress| copy_with(&*self.disk, write, progress)).map_err(|e| {
-            match e {
-                CopyError::Read(e) => at(args.input.display())(e),
-                CopyError::Write(e) => at(args.output.display())(e),
-                CopyError::Stopped => VolumeError::Cancelled(args.output.clone()).into(),
+    /// Writes a copy beside `place`.
+    fn copy_to_file(
+        &self,
+        args: &ConvertArgs,
+        place: &Path,
+        blueprint: &Blueprint,
+        stop: &AtomicBool,
+    ) -> Result<NewFile> {
+        let copy = work::with_progress(self.geometry.size, stop, |progress| {
+            if let Some(source) = &self.file {
+                return NewImage::copy_of(source, place, blueprint, progress);
             }
+            let image = NewImage::create(place, blueprint)?;
+            image.fill_from(&*self.disk, &args.input, progress).map(|()| image)
         })?;
+        self.check_unchanged()?;
+        Ok(copy.into_file())
+    }
+
+    fn copy_to_rbd(&self, args: &ConvertArgs, new: &mut rbd::NewImage, stop: &AtomicBool) -> Result {
+        let size = self.geometry.size;
+        let copied = work::with_progress(size, stop, |progress| {
+            Copier::new(new, Before::Zeros, progress).copy(&*self.disk, 0..size)
+        });
+        copied.map_err(|error| match error {
+            CopyError::Read(error) => at(args.input.display())(error),
+            CopyError::Write(error) => at(args.output.display())(error),
+            CopyError::Stopped => VolumeError::Cancelled(args.output.clone()).into(),
+        })?;
+        self.check_unchanged()
+    }
+
+    fn check_unchanged(&self) -> Result {
         self.file.iter().try_for_each(|source| source.stamps.check()).map_err(other)?;
-        // Check again that an RBD source is unused. It is read without a lock, so a writer may have opened it
-        // during the copy.
+        // An RBD source is read without a lock, so a writer may have opened it during the copy.
         self.rbd.as_ref().map_or(Ok(()), rbd::Source::must_be_unused)
     }
 }
@@ -189,7 +210,7 @@ fn to_rbd(args: &ConvertArgs, name: ImageName, stop: &AtomicBool) -> Result<Geom
     }
     let geometry = input.geometry;
     let mut new = rbd::NewImage::create(name, &args.ceph, geometry.size)?;
-    input.copy(args, stop, &mut |offset, data| new.write(offset, data))?;
+    input.copy_to_rbd(args, &mut new, stop)?;
     work::unless_stopped(stop, &args.output)?;
     new.commit()?;
     Ok(geometry)
@@ -227,26 +248,8 @@ fn to_file(args: &ConvertArgs, format: Format, stop: &AtomicBool) -> Result<Geom
         (Existing::Keep, None)
     };
     let geometry = input.geometry;
-    let options = args.new.options_of_copy(format, geometry);
-    let unpacked = input.file.as_ref().and_then(|source| source.as_copy(format, &options, &place));
-    let is_filled = unpacked.is_some();
-    let new = unpacked.map_or_else(|| NewFile::beside(&place), Ok)?;
-    if replaced.is_some() && input.file.is_some() {
-        new.restrict_to(&args.input).map_err(at(to.display()))?;
-    }
-    if !is_filled {
-        let environment: Arc<dyn Environment> = Arc::new(HostEnvironment);
-        format.create(&*new.file(), &options, &*environment).map_err(at(to.display()))?;
-        let file: Arc<dyn BlockFile> = new.file();
-        let target = format.open(file, Access::ReadWrite, &environment).map_err(at(to.display()))?;
-        let space = input.file.as_ref().map_or_else(Space::default, |source| source.space(folder));
-        let mut space = space.writing_back(&new.file());
-        input.copy(args, stop, &mut |offset, data| {
-            space.take(data.len())?;
-            target.write_at(&[IoSlice::new(data)], offset)
-        })?;
-        target.close().map_err(at(to.display()))?;
-    }
+    let blueprint = Blueprint::new(format, args.new.options_of_copy(format, geometry));
+    let new = input.copy_to_file(args, &place, &blueprint, stop)?;
     work::unless_stopped(stop, to)?;
     // The state comes first, so that the image never exists without its fences.
     let name = real_name(&place);

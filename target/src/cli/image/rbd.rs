@@ -15,6 +15,7 @@ use crate::ceph::{Client, Image, ImageName};
 use crate::cli::ceph_flags::CephFlags;
 use crate::cli::output;
 use crate::gateway::offline::{has_registrations, refuse_reverting};
+use crate::image::copy::Sink;
 use crate::image::{Disk, DiskError};
 
 /// The sector size assumed for RBD images, which do not record one.
@@ -146,12 +147,6 @@ impl NewImage {
         Ok(Self { image, temporary, name, writes: VecDeque::new() })
     }
 
-    /// Starts a write. Its failure is reported by a later call.
-    pub(super) fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
-        self.writes.push_back(self.image.write(offset, vec![Bytes::copy_from_slice(data)], false));
-        self.drain_to(WRITES_IN_FLIGHT)
-    }
-
     fn drain_to(&mut self, left: usize) -> Result<(), DiskError> {
         let excess = self.writes.len().saturating_sub(left);
         self.writes.drain(..excess).try_for_each(Request::wait).map_err(|error| match error {
@@ -170,5 +165,13 @@ impl NewImage {
         }
         temporary.name = None;
         Ok(())
+    }
+}
+
+impl Sink for NewImage {
+    /// Starts a write. Its failure is reported by a later call.
+    fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
+        self.writes.push_back(self.image.write(offset, vec![Bytes::copy_from_slice(data)], false));
+        self.drain_to(WRITES_IN_FLIGHT)
     }
 }

@@ -169,6 +169,10 @@ pub(in crate::cli) struct ServeArgs {
     #[arg(long, conflicts_with_all = ["check", "command"])]
     pub(super) background: bool,
 
+    /// Serve the images that exist to `backup create --config`, on other ports than those that initiators know
+    #[arg(long, hide = true, requires = "config")]
+    pub(super) for_backup: bool,
+
     /// Print one line of JSON when ready, or the result of --check
     #[arg(long)]
     pub(in crate::cli) json: bool,
@@ -195,6 +199,9 @@ impl ServeArgs {
             None => self.spec_of_flags()?,
         };
         self.override_keys(&mut spec)?;
+        if self.for_backup {
+            restrict_to_backup(&mut spec);
+        }
         if let (Some(directory), Some(config)) = (&self.replicated, &self.config) {
             let replicated = Replicated::at(directory)?;
             if spec.state == StateLocation::BesideImage {
@@ -315,6 +322,25 @@ impl ServeArgs {
             login: flags.login.clone().unwrap_or_default(),
             ..TargetSpec::default()
         }))
+    }
+}
+
+/// Makes the server of a stopped lab create no image, and go on without those that it cannot open.
+fn restrict_to_backup(spec: &mut ServeSpec) {
+    spec.web = None;
+    spec.notes.clear();
+    if spec.control == Control::Absent {
+        spec.control = Control::InState;
+    }
+    for source in spec.targets.iter_mut().flat_map(|target| target.luns.values_mut()) {
+        if let LunSource::Image(lun) = source {
+            *lun = LunSettings { optional: true, size: None, fixed: false, ..lun.clone() };
+            // An existing clone needs it to find its parent.
+            if !lun.path.exists() {
+                lun.from = None;
+                lun.from_format = None;
+            }
+        }
     }
 }
 

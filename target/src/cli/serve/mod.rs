@@ -16,7 +16,7 @@ mod sys;
 
 use std::fmt::Display;
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -143,11 +143,12 @@ fn try_launch(mut launch: Launch) -> Result<Exit, Exit> {
         spec.check_rules(args.rule_advice()).map_err(|error| Exit::Usage.with_error_lines(error))?;
     }
     spec.notes.iter().for_each(output::note);
-    if spec.chooses_portals() && args.command.is_empty() {
-        note_closed_targets(&spec, args.config.is_some());
-    }
-    for portal in spec.listeners() {
-        missing_address(portal.listen).iter().for_each(output::note);
+    if args.for_backup {
+        // A backup that is killed must not leave the images locked.
+        rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
+            .map_err(failed)?;
+    } else {
+        note_portals(&spec, args);
     }
     if args.check {
         return Ok(check::run(&spec, args.config.as_deref(), args.json));
@@ -155,7 +156,9 @@ fn try_launch(mut launch: Launch) -> Result<Exit, Exit> {
     // Check the I/O engine before any image is created.
     spec.io_config().map_err(failed)?;
     raise_open_files();
-    check_portals(&spec)?;
+    if !args.for_backup {
+        check_portals(&spec)?;
+    }
     // Reserve the spare file descriptors before opening any image, so that they get low numbers and stay
     // usable even if RLIMIT_NOFILE is lowered later.
     descriptors::reserve();
@@ -166,6 +169,15 @@ fn try_launch(mut launch: Launch) -> Result<Exit, Exit> {
     // Hung I/O must not keep the process from exiting.
     runtime.shutdown_background();
     exit
+}
+
+fn note_portals(spec: &ServeSpec, args: &ServeArgs) {
+    if spec.chooses_portals() && args.command.is_empty() {
+        note_closed_targets(spec, args.config.is_some());
+    }
+    for portal in spec.listeners() {
+        missing_address(portal.listen).iter().for_each(output::note);
+    }
 }
 
 /// Fails if a portal cannot listen, before any image or state is changed.
@@ -294,7 +306,7 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, launch: Lau
         };
         let mut record = known_disks::Record::load(spec);
         let shared_records = KnownRecords::read(spec, &prepared, &mut record.saved).await;
-        let server = start(spec, &prepared, record.saved.clone()).await?;
+        let server = start(spec, &prepared, record.saved.clone(), args.for_backup).await?;
         Ok::<_, Exit>((control, web, record, shared_records, server))
     };
     let Ok((control, web, record, shared_records, server)) = starting.await else {
@@ -306,10 +318,11 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, launch: Lau
         let socket = escape(shell(&socket.to_string_lossy()));
         server.handle().set_control_command(format!("lunkeep-target ctl --socket {socket}"));
     }
-    let listed = at.map(registry::register).transpose().unwrap_or_else(|error| {
-        tracing::info!(%error, "cannot list this server in the runtime directory; `ctl` needs --socket");
-        None
-    });
+    let listed =
+        at.filter(|_| !args.for_backup).map(registry::register).transpose().unwrap_or_else(|error| {
+            tracing::info!(%error, "cannot list this server in the runtime directory; `ctl` needs --socket");
+            None
+        });
     let doors = Endpoints { socket: at, web: web.as_ref().map(WebListener::address) };
     let mut facts = describe(spec, &prepared, &server.portals(), doors);
     if let Some(link) = link {
@@ -393,13 +406,22 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, launch: Lau
 }
 
 /// Starts the server and applies each LUN's I/O rate limits.
-async fn start(spec: &ServeSpec, prepared: &Prepared, known: KnownDisks) -> Result<Server, Exit> {
+async fn start(
+    spec: &ServeSpec,
+    prepared: &Prepared,
+    known: KnownDisks,
+    for_backup: bool,
+) -> Result<Server, Exit> {
     if let Some(error) = (spec.engine == Engine::Auto).then(IoEngine::io_uring_error).flatten() {
         tracing::info!(%error, "io_uring is unavailable; using threads for I/O");
     }
     let targets = || spec.targets.iter().zip(&prepared.targets);
     let mut setup = server_config(spec, prepared, known).map_err(failed)?;
     setup.tracks_ejected = true;
+    // Hosts that wait for the real server must not find this one. The backup stores the portals of `spec`.
+    for portal in setup.portals.iter_mut().filter(|_| for_backup) {
+        portal.listen = (Ipv4Addr::LOCALHOST, 0).into();
+    }
     let server = Server::start_with(setup, spec.io_config().map_err(failed)?).await;
     let server = server.map_err(|error| failed(explain(&error, spec.is_tgtd)))?;
     for (wanted, target) in targets() {

@@ -22,7 +22,7 @@ use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::spec::LunAddress;
 use crate::store::LunFolder;
 use crate::volume::backup::manifest::name_for;
-use crate::volume::backup::model::{CaptureRequest, SavedDisk};
+use crate::volume::backup::model::{CaptureRequest, Lab, SavedDisk};
 use crate::volume::change::names::check_unmodified;
 use crate::volume::lun::PreparedLun;
 
@@ -123,6 +123,14 @@ pub(super) fn candidates(
         Some(Candidate { named, disk })
     };
     units.into_iter().filter_map(candidate).collect()
+}
+
+pub(super) fn lab(inventory: &Inventory, spec: &ServeSpec) -> Lab {
+    Lab {
+        targets: spec.targets.iter().filter_map(|target| Some(target.name.as_ref()?.to_string())).collect(),
+        served: inventory.luns().into_iter().map(|(_, lun)| lun.naa.to_string()).collect(),
+        failed: inventory.failed_luns().into_iter().map(|(address, _)| address.to_string()).collect(),
+    }
 }
 
 /// What a user might not expect of the backup.

@@ -107,7 +107,13 @@ async fn answer(
             match command {
                 Command::Begin => return Err(unexpected()),
                 Command::Select(index, scope) => running.select(manager, index, scope).await?,
-                Command::Read(source) => running.read(manager, source, frames).await?,
+                Command::Read(source) => {
+                    if let Err(error) = running.read(manager, source, frames).await {
+                        running.capture.check().map_err(ApiError::storage)?;
+                        send(frames, frame(Kind::Unreadable, error.to_string().into())).await?;
+                        continue;
+                    }
+                }
             }
             send(frames, frame(Kind::Done, Vec::new())).await?;
         }

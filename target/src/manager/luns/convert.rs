@@ -119,6 +119,12 @@ impl Manager {
             leftovers.clear();
             volume = None;
         }
+        if conversion.internal_snapshots > 0 {
+            if !request.leave_snapshots {
+                return Err(refused(VolumeError::InternalSnapshotsStay(conversion.internal_snapshots)));
+            }
+            leftovers.clear();
+        }
         let rescued = online::refuse_displaced(&named.lun).is_err();
         if rescued {
             leftovers.clear();

@@ -7,12 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
-use crate::image::Disk as _;
+use crate::image::{Disk as _, Format};
 use crate::manager::model::{LunChanged, Nothing};
 use crate::manager::refusal::ApiError;
 use crate::manager::state::Manager;
 use crate::refusal::{Code, Remedy};
-use crate::volume::backup::in_place::{self, Layout, ServedDisk};
+use crate::tasks;
+use crate::volume::backup::in_place::{self, ServedDisk};
+use crate::volume::backup::rebuild::Layout;
 use crate::volume::lun::PreparedLun;
 use crate::volume::open::recovery::settle;
 
@@ -65,6 +67,11 @@ impl Manager {
                 .advise("retry"));
         }
         self.server.may_replace_content(&named.target, named.number, force)?;
+        if file.is_none() && layout.as_ref().is_some_and(|layout| layout.format == Format::Qcow2) {
+            // The client may copy the file, which then has all of QEMU's tables. A failed disk is restored too.
+            let lun = named.lun.clone();
+            drop(tasks::spawn_blocking(move || lun.disk.flush()).await);
+        }
         if let (Some(file), Some(layout)) = (file, layout) {
             settle(&named.lun.path)?;
             let work = move |lun: &PreparedLun, parents: &Arc<ParentFolders>| {

@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! * A backup exists once its manifest has its final name, and its images are durable before that.
-//! * No image of a backup is ever written again. [`prune`] replaces one only by a file with the same content.
+//! * The content of a backup never changes, also while [`prune`] merges its files with those of removed backups.
+//! * Only files that a manifest or a marker lists are removed, and those that are still being written.
 //! * An image omits a range of its parent only if their contents were compared, or the server has vouched for
 //!   it: by tracking changes since that backup, or by the unchanged stamp of a golden image.
 
@@ -17,15 +18,21 @@ mod coordinator;
 pub mod create;
 pub mod directory;
 pub mod error;
+mod files;
 pub mod golden;
 mod image;
 pub mod in_place;
+pub mod known;
+mod layers;
 pub mod manifest;
 pub mod model;
 mod names;
 pub mod prune;
 pub mod reader;
+pub mod rebuild;
 pub mod restore;
+pub mod retention;
+mod sparse_file;
 mod transfer;
 pub mod verify;
 pub mod wire;

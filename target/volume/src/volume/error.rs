@@ -251,6 +251,14 @@ pub enum VolumeError {
     #[error("{}", self.explain())]
     SnapshotsStay(String),
     #[error("{}", self.explain())]
+    InternalSnapshotsStay(u32),
+    #[error(
+        "{} has {} bytes beyond its last whole block, which only a raw file can keep. Convert it to a raw file, or \
+         stop serving it and use `image convert`, which makes them part of the disk",
+        .0.display(), .1
+    )]
+    Tail(PathBuf, usize),
+    #[error("{}", self.explain())]
     StillServed { cause: Box<Self>, path: PathBuf },
     #[error("the copying was interrupted")]
     Interrupted,

@@ -13,7 +13,7 @@
 //! | [`rules`] | Decides whether a disk may be served or changed | `Refusal`, `DependentsError` |
 //! | [`formats`] | Decides which format a file has | `OpenError` |
 //! | [`images`] | Opens one image file in its format | `ImageError` |
-//! | [`create`] | Makes children and clones | `VolumeError` |
+//! | [`create`] | Makes new images, children and clones | `VolumeError` |
 //! | [`open`] | Turns settings into a [`lun`] with its state | `LunError` |
 //! | [`change`] | Grows, snapshots and exchanges images; moves and resets state | `VolumeError` |
 //!
@@ -29,7 +29,9 @@ pub mod formats;
 pub mod host;
 pub mod images;
 pub mod lun;
+mod margin;
 pub mod open;
+pub mod owner;
 pub mod parallel;
 pub mod rules;
 pub mod source;

@@ -6,7 +6,6 @@
 
 #[cfg(feature = "cli")]
 mod ova;
-mod space;
 #[cfg(feature = "cli")]
 mod unnamed;
 #[cfg(feature = "cli")]
@@ -19,7 +18,6 @@ use std::sync::Arc;
 
 use lunkeep_common::disk_format::Kind;
 
-pub use self::space::Space;
 use super::error::{VolumeError, at};
 use super::rules::backing::check_chain;
 use super::{formats, images};
@@ -79,21 +77,13 @@ impl Source {
     }
 
     #[cfg(not(feature = "cli"))]
-    pub fn as_copy(
+    pub(crate) fn as_copy(
         &self,
         _: Format,
         _: &crate::image::CreateOptions,
         _: &Path,
     ) -> Option<crate::backend::file::new_file::NewFile> {
         None
-    }
-
-    /// Returns the free-space check for a copy into `folder`. The check is active only if the source may be
-    /// compressed, because the copy can then be larger than the source file.
-    pub fn space(&self, folder: &Path) -> Space {
-        let may_expand = !self.containers.is_empty()
-            || !matches!(self.format, DiskFormat::Builtin(Format::Raw | Format::Vhd | Format::Vhdx));
-        if may_expand { Space::of(folder) } else { Space::default() }
     }
 }
 

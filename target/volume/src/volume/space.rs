@@ -1,9 +1,10 @@
-//! Free space for snapshot operations: what a merge needs, and a reserve for a full file system.
+//! Free space for changes to images: what a merge needs, and reserves for a full file system.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io;
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
@@ -11,10 +12,14 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use super::error::Shortage;
 use crate::image::{Disk, DiskError, tools};
 use crate::settings::paths::folder_of;
+use crate::store::lun_folder;
 use crate::store::snapshots::Catalog;
 
 /// The size of a reserve file: 4 MiB for an empty VHDX child, and room for the LUN's catalog and state.
 const RESERVE: u64 = 5 << 20;
+
+/// The size of the reserve in a state directory: room for the records that move its disk to another file system.
+const STATE_RESERVE: u64 = 32 << 10;
 
 /// Space that a merge leaves for its metadata and for other writers.
 const MARGIN: u64 = 8 << 20;
@@ -47,12 +52,35 @@ pub fn keep_reserve(image: &Path, is_child: bool) {
         }
         path = shared_reserve_of(image);
     }
-    if available(image).is_some_and(|free| free >= 2 * RESERVE)
-        && let Ok(file) = File::create_new(&path)
-        && fallocate(&file, FallocateFlags::empty(), 0, RESERVE).is_err()
+    allocate(&path, RESERVE);
+}
+
+/// Preallocates the reserve in the state directory `folder`.
+pub(crate) fn keep_state_reserve(folder: &Path) {
+    allocate(&folder.join(lun_folder::RESERVE), STATE_RESERVE);
+}
+
+fn allocate(path: &Path, len: u64) {
+    if available(path).is_some_and(|free| free >= 2 * len)
+        && let Ok(file) = File::options().write(true).create_new(true).mode(0o600).open(path)
+        && fallocate(&file, FallocateFlags::empty(), 0, len).is_err()
     {
         drop(fs::remove_file(path));
     }
+}
+
+/// Deletes the reserve in the state directory `folder`, if its file system is almost full.
+pub(crate) fn use_state_reserve(folder: &Path) {
+    let path = folder.join(lun_folder::RESERVE);
+    if available(&path).is_some_and(|free| free < RESERVE) {
+        drop(release(&path));
+    }
+}
+
+/// Syncs too, because some file systems reuse blocks only once their release is durable.
+fn release(reserve: &Path) -> io::Result<()> {
+    fs::remove_file(reserve)?;
+    File::open(folder_of(reserve))?.sync_all()
 }
 
 /// Frees space by deleting the reserve file of each image whose file system is almost full.
@@ -61,10 +89,7 @@ pub fn use_reserves(images: &[&Path]) {
     let short: Vec<_> =
         images.iter().filter(|image| available(image).is_some_and(|free| free < needed)).collect();
     for image in short {
-        // Sync after deleting the reserve file, because some file systems reuse blocks only once their
-        // release is durable.
-        let freed = fs::remove_file(reserve_of(image)).or_else(|_| fs::remove_file(shared_reserve_of(image)));
-        drop(freed.and_then(|()| File::open(folder_of(image))?.sync_all()));
+        drop(release(&reserve_of(image)).or_else(|_| release(&shared_reserve_of(image))));
     }
 }
 

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lunkeep_common::disk_format::is_flat_extent;
+use lunkeep_host::file_system::Kind;
 use lunkeep_host::replace::probe;
 use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
 use rustix::io::Errno;
@@ -99,6 +100,9 @@ pub fn noted_folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
     let (mut names, mut value) = (vec![0; ATTRIBUTE_LEN_MAX], vec![0; ATTRIBUTE_LEN_MAX]);
     let len = match listxattr(parent, &mut names[..]) {
         Err(Errno::OPNOTSUPP) => 0,
+        // rclone 1.60 always answers so, and `note_folder` then sets none. If the storage has really failed, the
+        // search of the parent's own directory fails too.
+        Err(Errno::IO) if Kind::at(parent) == Kind::Other => 0,
         listed => listed?,
     };
     let names =

@@ -29,6 +29,7 @@ use self::cache_record::CacheState;
 use self::device::Device;
 use self::direct::Direct;
 use self::header_guard::HeaderGuard;
+use self::unsynced::Unsynced;
 use super::stamps::{self, Stamp};
 use super::{host_lock, lock_holder};
 use crate::image::block_file::DirectFile;
@@ -49,6 +50,7 @@ pub mod mark;
 mod mount;
 mod sidecar;
 mod sys;
+mod unsynced;
 mod write_id;
 mod zeroing;
 
@@ -146,7 +148,8 @@ pub struct HostFile {
     /// The device number of the block device, or of a regular file's file system. Zero unless the file is
     /// locked.
     device_number: u64,
-    is_ramfs: OnceLock<bool>,
+    file_system: OnceLock<Kind>,
+    unsynced: Unsynced,
     cannot_read_without_waiting: AtomicBool,
     cannot_punch: AtomicBool,
     cannot_zero: AtomicBool,
@@ -287,7 +290,8 @@ impl HostFile {
             key: OnceLock::new(),
             device: None,
             device_number: 0,
-            is_ramfs: OnceLock::new(),
+            file_system: OnceLock::new(),
+            unsynced: Unsynced::default(),
             cannot_read_without_waiting: AtomicBool::new(false),
             cannot_punch: AtomicBool::new(false),
             cannot_zero: AtomicBool::new(false),
@@ -617,10 +621,12 @@ impl BlockFile for HostFile {
     }
 
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        match self.header_guard() {
+        let written = match self.header_guard() {
             Some(guard) => guard.write(&self.file, bufs, offset, || self.write(bufs, offset)),
             None => self.write(bufs, offset),
-        }
+        };
+        self.unsynced.note_write();
+        written
     }
 
     fn companion(&self, create: bool) -> io::Result<Option<Arc<dyn BlockFile>>> {
@@ -703,7 +709,7 @@ impl BlockFile for HostFile {
     fn sync_data(&self) -> io::Result<()> {
         self.header_status()?;
         loop {
-            match fdatasync(&self.file) {
+            match self.unsynced.sync(|| fdatasync(&self.file)) {
                 Err(Errno::INTR) => {}
                 Ok(()) if self.writeback_failed.swap(false, Ordering::SeqCst) => {
                     self.note_failed_sync();

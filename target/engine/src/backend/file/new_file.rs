@@ -10,14 +10,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use lunkeep_host::access::can_write;
 use lunkeep_host::file_system::Kind;
 pub use lunkeep_host::replace::folder_of;
-use lunkeep_host::replace::{Replacement, file_at, leads_to, rename_new};
+use lunkeep_host::replace::{Replacement, file_at, leads_to, probe, rename_new, with_suffix};
 use lunkeep_host::replaced;
 use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
 use rustix::io::Errno;
-use tempfile::TempPath;
+use tempfile::{NamedTempFile, TempPath};
 
 use super::host_file::{HostFile, HostFileError, mark};
 use crate::image::{Access, BlockFile, FileKey};
@@ -25,8 +26,11 @@ use crate::image::{Access, BlockFile, FileKey};
 /// Prefix of temporary file names.
 const PREFIX: &str = ".lunkeep-new-";
 
-/// Suffix for the backup of an image that is being replaced. It may be the only copy, so it is not hidden and
-/// never removed automatically.
+/// Suffix of the locked file that protects a temporary file while that passes to another process.
+const GUARD: &str = ".guard";
+
+/// Suffix for the backup of an image that is being replaced, where that may be the only copy. It is therefore not
+/// hidden, and never removed automatically.
 const BACKUP: &str = ".lunkeep-old";
 
 /// Maximum bytes of an image's name that are used in its backup name, which must fit `NAME_MAX`.
@@ -54,6 +58,14 @@ pub struct NewFile {
     path: PathBuf,
 }
 
+/// A complete temporary file that is not locked. It is not taken for abandoned, and is removed on drop.
+#[derive(Debug)]
+pub struct Released {
+    /// Its temporary name.
+    pub path: TempPath,
+    _guard: NamedTempFile,
+}
+
 impl NewFile {
     /// Creates an empty temporary file next to `path`, with the owner and permissions of any existing file
     /// there, and otherwise for its owner alone. Also removes temporary files that killed processes left in
@@ -78,12 +90,34 @@ impl NewFile {
         Ok(Self { temporary, file, path: path.to_owned() })
     }
 
+    /// Wraps the empty `file` at `temporary`, in a directory whose owner removes what a crash leaves.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be locked.
+    pub fn named(file: File, temporary: &Path, path: &Path) -> Result<Self, HostFileError> {
+        let failed = |source| HostFileError::Io { path: temporary.to_owned(), source };
+        let removed_on_drop = TempPath::try_from_path(temporary).map_err(failed)?;
+        let file = Arc::new(HostFile::locked(file, temporary, Access::ReadWrite)?);
+        Ok(Self { temporary: removed_on_drop, file, path: path.to_owned() })
+    }
+
+    /// Leaves the file under its temporary name.
+    pub fn keep(mut self) {
+        self.temporary.disable_cleanup(true);
+    }
+
     /// Syncs and closes the file, so that another process can [`adopt`](Self::adopt) it.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn release(self) -> io::Result<TempPath> {
-        self.file.sync_data().map(|()| self.temporary)
+    pub fn release(self) -> io::Result<Released> {
+        self.file.sync_data()?;
+        let path = with_suffix(&self.temporary, GUARD);
+        let file = File::create_new(&path)?;
+        let guard = NamedTempFile::from_parts(file, TempPath::try_from_path(path)?);
+        // Without locks, nothing is removed as abandoned either.
+        drop(guard.as_file().lock());
+        Ok(Released { path: self.temporary, _guard: guard })
     }
 
     /// Takes over the file `temporary`, which another process has made for `path` and released.
@@ -137,7 +171,12 @@ impl NewFile {
         let failed = |source: io::Error| HostFileError::Io { path: path.clone(), source };
         if existing == Existing::Replace {
             match file_at(&path) {
-                Ok(old) => return replace(&path, old, None, |swap| self.install(swap)).map_err(failed),
+                Ok(old) => {
+                    // A lock protects the old file's backup. The caller holds one already if it is an image.
+                    let held = probe(&path).map_err(failed)?;
+                    drop(held.try_lock_shared());
+                    return replace(&path, old, None, |swap| self.install(swap)).map_err(failed);
+                }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(failed(error)),
             }
@@ -231,8 +270,24 @@ pub fn replace<T>(
     Ok(done)
 }
 
+/// The second name of the file with this `inode` while it is replaced, where renames are atomic.
+fn temporary_backup(path: &Path, inode: u64) -> PathBuf {
+    path.with_file_name(format!("{PREFIX}old-{inode}"))
+}
+
 /// A free name for the backup of `old`, the file at `path`.
 fn backup_name(path: &Path, old: FileKey) -> PathBuf {
+    // Here `path` always leads to a complete file, so the backup is of no use after a crash. Linux refuses a link
+    // to another user's file (`protected_hardlinks`), which would then be renamed.
+    let is_atomic = matches!(
+        Kind::at(path),
+        Kind::Btrfs | Kind::Ext4 | Kind::F2fs | Kind::Overlay | Kind::Tmpfs | Kind::Xfs | Kind::Zfs
+    );
+    if is_atomic && can_write(path).is_ok() {
+        let name = temporary_backup(path, old.inode);
+        drop(std::fs::remove_file(&name));
+        return name;
+    }
     let mut stem = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     while stem.len() > BACKUP_STEM_MAX {
         stem.pop();
@@ -311,12 +366,19 @@ pub fn imitate(file: &File, path: &Path) {
     }
 }
 
-/// Removes what a crash has left in `folder`. Reads it once per process, however many images it holds.
-pub fn remove_abandoned_once(folder: &Path) {
+/// Removes what a crash has left beside `image`, which is about to be opened. Reads a directory once per process,
+/// however many images it holds.
+pub fn remove_abandoned_beside(image: &Path) {
     static VISITED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+    let folder = folder_of(image);
     let is_first = VISITED.lock().insert(folder.into());
     if is_first {
         remove_abandoned(folder);
+    } else if let Ok(found) = image.metadata()
+        && found.nlink() > 1
+    {
+        // Once the image is locked, its second name would look as if it were in use.
+        remove_if_abandoned(&temporary_backup(image, found.ino()));
     }
 }
 
@@ -324,19 +386,29 @@ pub fn remove_abandoned_once(folder: &Path) {
 pub fn remove_abandoned(folder: &Path) {
     let Ok(entries) = folder.read_dir() else { return };
     for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)) {
-        // A file is locked before it is written, so only a recent empty one can be in use without a lock.
-        let is_recent = |time: SystemTime| time.elapsed().is_ok_and(|age| age < Duration::from_secs(60));
-        let is_old =
-            entry.metadata().is_ok_and(|found| found.len() > 0 || !found.modified().is_ok_and(is_recent));
-        // Remove a file only if it can be locked, which shows that it is unused. Without lock support,
-        // nothing is removed. Open it for writing, as an exclusive lock on NFS requires (flock(2)).
-        let open = || File::options().write(true).open(entry.path());
-        let free = || open().is_ok_and(|file| file.try_lock().is_ok());
-        if is_old && free() {
-            // This is best effort: the file may belong to another user.
-            let _ = std::fs::remove_file(entry.path());
-        }
+        remove_if_abandoned(&entry.path());
     }
+}
+
+fn remove_if_abandoned(path: &Path) {
+    // A file is locked before it is written, so only a recent empty one can be in use without a lock.
+    let is_recent = |time: SystemTime| time.elapsed().is_ok_and(|age| age < Duration::from_secs(60));
+    let is_old =
+        path.symlink_metadata().is_ok_and(|found| found.len() > 0 || !found.modified().is_ok_and(is_recent));
+    let guard = with_suffix(path, GUARD);
+    let is_unguarded = || !guard.exists() || is_unlocked(&guard);
+    // The first look at the guard keeps this lock out of the way of the process that adopts the file. The second
+    // covers a release in between.
+    if is_old && is_unguarded() && is_unlocked(path) && is_unguarded() {
+        // This is best effort: the file may belong to another user.
+        let _ = std::fs::remove_file(path);
+        let _ = std::fs::remove_file(&guard);
+    }
+}
+
+/// False if the file system has no locks. An exclusive lock on NFS needs a writable descriptor (flock(2)).
+fn is_unlocked(path: &Path) -> bool {
+    File::options().write(true).open(path).is_ok_and(|file| file.try_lock().is_ok())
 }
 
 #[cfg(test)]
@@ -420,18 +492,40 @@ mod tests {
         assert_eq!(names(folder.path()), ["a.raw"]);
     }
 
-    /// A leftover backup that is only a hard link to the current file is removed.
+    #[test]
+    fn released_file_is_abandoned_only_when_its_process_has_ended() {
+        let folder = tempfile::tempdir().unwrap();
+        let new = NewFile::beside(&folder.path().join("a.raw")).unwrap();
+        new.file().write_all_at(b"content", 0).unwrap();
+        let Released { path, _guard: guard } = new.release().unwrap();
+        remove_abandoned(folder.path());
+        assert!(path.exists());
+        guard.as_file().unlock().unwrap();
+        remove_abandoned(folder.path());
+        assert!(names(folder.path()).is_empty());
+    }
+
     #[test]
     fn replacing_a_file_preserves_backups_of_older_versions() {
         let folder = tempfile::tempdir().unwrap();
-        let [path, first, second] =
-            ["a.raw", "a.raw.lunkeep-old", "a.raw.lunkeep-old-2"].map(|name| folder.path().join(name));
+        let [path, backup] = ["a.raw", "a.raw.lunkeep-old"].map(|name| folder.path().join(name));
         std::fs::write(&path, "old").unwrap();
-        std::fs::write(&first, "older").unwrap();
-        hard_link(&path, &second).unwrap();
+        std::fs::write(&backup, "older").unwrap();
         NewFile::beside(&path).unwrap().commit(Existing::Replace).unwrap();
-        assert_eq!(std::fs::read(&first).unwrap(), b"older");
-        assert!(!second.exists());
+        assert_eq!(std::fs::read(&backup).unwrap(), b"older");
+        assert_eq!(names(folder.path()).len(), 2);
+    }
+
+    #[test]
+    fn second_name_of_an_interrupted_replacement_is_removed_at_each_open() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.raw");
+        std::fs::write(&path, "old").unwrap();
+        for _ in 0..2 {
+            hard_link(&path, temporary_backup(&path, path.metadata().unwrap().ino())).unwrap();
+            remove_abandoned_beside(&path);
+            assert_eq!(names(folder.path()), ["a.raw"]);
+        }
     }
 
     #[test]

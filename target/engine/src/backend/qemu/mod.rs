@@ -23,7 +23,7 @@ use socket2::Socket;
 use tempfile::TempDir;
 
 pub use self::chain::Chain;
-pub use self::create::create_qcow2;
+pub use self::create::{Qcow2Options, create_qcow2};
 use self::process::Process;
 pub use self::process::tasks_needed;
 use super::file::HostFile;

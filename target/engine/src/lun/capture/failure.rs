@@ -1,4 +1,4 @@
-//! The first error of a capture, which ends it on all its LUNs.
+//! The first error of a capture, or of one of its LUNs.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 const MORE_ROOM: &str = "retry when hosts write less, or name a larger or faster place with --scratch";
 
-/// Why a backup has ended. The hosts' writes go on.
+/// Why a backup has ended, or has left out a LUN. The hosts' writes go on.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CaptureError {
     #[error("the server is shutting down")]
@@ -26,11 +26,18 @@ pub enum CaptureError {
 pub(super) struct Failure {
     pub(super) is_set: CancellationToken,
     error: OnceLock<CaptureError>,
+    /// For a LUN, the failure of the whole capture.
+    whole: Option<Arc<Self>>,
 }
 
 impl Failure {
     pub(super) fn new(stop: &CancellationToken) -> Arc<Self> {
-        Arc::new(Self { is_set: stop.child_token(), error: OnceLock::new() })
+        Arc::new(Self { is_set: stop.child_token(), error: OnceLock::new(), whole: None })
+    }
+
+    /// The failure of one LUN. It is set with this one, but does not set it.
+    pub(super) fn of_part(self: &Arc<Self>) -> Self {
+        Self { is_set: self.is_set.child_token(), error: OnceLock::new(), whole: Some(self.clone()) }
     }
 
     pub(super) fn set(&self, error: CaptureError) {
@@ -48,6 +55,7 @@ impl Failure {
     }
 
     pub(super) fn error(&self) -> CaptureError {
-        self.error.get().cloned().unwrap_or(CaptureError::Stopped)
+        let of_whole = || self.whole.as_ref().map_or(CaptureError::Stopped, |whole| whole.error());
+        self.error.get().cloned().unwrap_or_else(of_whole)
     }
 }

@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
-use super::failure::CaptureError;
+use super::failure::{CaptureError, Failure};
 use super::scratch::Scratch;
 use crate::backend::block_set::BlockSet;
 use crate::backend::{Backend, Buffer, Request};
@@ -75,10 +75,10 @@ impl Captures {
         }
     }
 
-    /// Fails the backups that have not yet read all of the LUN. `what` says what has happened to it.
+    /// Takes the LUN out of the backups that have not yet read all of it. `what` says what has happened to it.
     pub(crate) fn end(&self, what: &'static str) {
         for medium in self.live() {
-            medium.scratch.failure.set(CaptureError::Changed { lun: medium.name.clone(), what });
+            medium.failure.set(CaptureError::Changed { lun: medium.name.clone(), what });
         }
     }
 }
@@ -91,6 +91,7 @@ pub(super) struct Medium {
     backend: Weak<dyn Backend>,
     health: Arc<Health>,
     pub(super) scratch: Arc<Scratch>,
+    pub(super) failure: Failure,
     pub(super) state: Mutex<State>,
 }
 
@@ -153,7 +154,8 @@ impl Medium {
         scratch: Arc<Scratch>,
     ) -> Arc<Self> {
         let (size, backend) = (backend.geometry().size, Arc::downgrade(backend));
-        Arc::new(Self { name, size, backend, health, scratch, state: Mutex::default() })
+        let failure = scratch.failure.of_part();
+        Arc::new(Self { name, size, backend, health, scratch, failure, state: Mutex::default() })
     }
 
     /// The clusters of `range` that existed at the instant.
@@ -166,7 +168,7 @@ impl Medium {
     }
 
     fn obstacle(&self, state: &State, Range { start: mut at, end }: Range<u64>) -> Option<Obstacle> {
-        let is_live = self.scratch.failure.check().is_ok();
+        let is_live = self.failure.check().is_ok();
         let needed = |gap| state.needed(gap).filter(|_| is_live).map(Obstacle::Needed);
         let before = state.parts.range(..at).next_back().filter(|(_, part)| part.end > at && at < end);
         for (&start, part) in before.into_iter().chain(state.parts.range(at..end.max(at))) {
@@ -204,7 +206,7 @@ impl Medium {
     async fn start_copy(self: &Arc<Self>, run: Range<u64>) {
         let len = u32::try_from((run.end - run.start).min(CHUNK)).unwrap_or(u32::MAX);
         let memory = self.scratch.memory.clone().acquire_many_owned(len);
-        let Some(Ok(memory)) = self.scratch.failure.is_set.run_until_cancelled(memory).await else { return };
+        let Some(Ok(memory)) = self.failure.is_set.run_until_cancelled(memory).await else { return };
         let mut state = self.state.lock();
         let Some(Obstacle::Needed(run)) = self.obstacle(&state, run) else { return };
         let (done, medium) = (state.begin_read(&run), self.clone());
@@ -216,7 +218,8 @@ impl Medium {
             match copied {
                 Ok(part) => drop(state.parts.insert(run.start, part)),
                 Err(error) => {
-                    medium.scratch.failure.set(error);
+                    let is_own = matches!(error, CaptureError::Read { .. });
+                    if is_own { &medium.failure } else { &medium.scratch.failure }.set(error);
                     state.parts.remove(&run.start);
                 }
             }

@@ -66,7 +66,7 @@ impl CaptureReader {
     pub async fn next(&mut self) -> Result<Option<Piece>, CaptureError> {
         let piece = tokio::time::timeout(TIMEOUT, self.next_piece()).await;
         // After a failure, writes no longer wait for their blocks to be preserved.
-        self.medium.scratch.failure.check()?;
+        self.medium.failure.check()?;
         piece.map_err(|_| self.medium.unreadable(format_args!("no data has arrived for {TIMEOUT:?}")))?
     }
 
@@ -87,7 +87,7 @@ impl CaptureReader {
 
     fn step(&self, state: &mut State) -> Result<Step, CaptureError> {
         // Checked under the lock, because a write that has seen the failure may already be in flight.
-        self.medium.scratch.failure.check()?;
+        self.medium.failure.check()?;
         let part = state.parts.range(state.cursor..).next();
         if let Some(run) = state.needed(state.cursor..part.map_or(self.medium.size, |(start, _)| *start)) {
             return Ok(self.read_medium(state, run));

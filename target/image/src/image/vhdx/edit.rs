@@ -118,19 +118,34 @@ pub fn resize(file: &Arc<dyn BlockFile>, size: u64, env: &Arc<dyn Environment>) 
     if size < old { cut(file) } else { Ok(()) }
 }
 
-/// Replaces the virtual disk metadata of `file` with that of its merged `child` (MS-VHDX 2.6.1.2). If that changes
-/// anything, a new metadata region is written at the end of the file.
-pub(in crate::image) fn take_disk_metadata(
+/// The metadata that describes the virtual disk, and not its file (MS-VHDX 2.6.1.2).
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct DiskMetadata {
+    required: Metadata,
+    optional: Vec<OptionalItem>,
+}
+
+/// Reads the virtual disk metadata of `file`.
+#[doc(hidden)]
+pub fn disk_metadata(file: &Arc<dyn BlockFile>) -> Result<DiskMetadata, OpenError> {
+    let container = Container::read(file)?;
+    let optional = OptionalItem::read_all(&*container.view, &container.regions.metadata, Scope::VirtualDisk)?;
+    Ok(DiskMetadata { required: container.metadata, optional })
+}
+
+/// Replaces the virtual disk metadata of the closed `file`. If that changes anything, a new metadata region is
+/// written at the end of the file.
+#[doc(hidden)]
+pub fn set_disk_metadata(
     file: &Arc<dyn BlockFile>,
-    child: &Arc<dyn BlockFile>,
+    DiskMetadata { required, mut optional }: DiskMetadata,
     env: &Arc<dyn Environment>,
 ) -> Result<(), OpenError> {
     let items = |of: &Container, scope| OptionalItem::read_all(&*of.view, &of.regions.metadata, scope);
-    let child = Container::read(child)?;
     let old = Container::read(file)?;
-    let Metadata { disk_id, physical_sector, .. } = child.metadata;
+    let Metadata { disk_id, physical_sector, .. } = required;
     let metadata = Metadata { disk_id, physical_sector, ..old.metadata.clone() };
-    let mut optional = items(&child, Scope::VirtualDisk)?;
     if metadata == old.metadata && optional == items(&old, Scope::VirtualDisk)? {
         return Ok(());
     }

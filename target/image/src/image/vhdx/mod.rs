@@ -78,7 +78,7 @@ pub use check::check;
 pub use create::{create, create_child, create_child_of, measure};
 pub use disk::open;
 pub use edit::relink;
-pub(super) use edit::take_disk_metadata;
+pub use edit::{DiskMetadata, disk_metadata, set_disk_metadata};
 pub use edit::{expect_parent, resize, set_identity, set_parent};
 pub(super) use header::HEADER_OFFSETS;
 pub(super) use inspect::is_unclosed;

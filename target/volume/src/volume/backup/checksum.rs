@@ -1,4 +1,4 @@
-//! The checksum of a backup's file, which is computed while the file is written.
+//! The checksum of a backup's file, which is computed while the file is written, and that of a disk's content.
 //!
 //! It is the SHA-256 of the index and CRC-32C of each chunk that is not all zero, both little-endian. The last
 //! chunk is padded with zeros. Holes therefore cost nothing, and hashing keeps up with the storage.
@@ -7,25 +7,24 @@ use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::UNIX_EPOCH;
 
 use crc32c::{crc32c, crc32c_append};
-use lunkeep_common::compare::is_zero;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use super::Observer;
 use super::error::{BackupError, at, named};
 use super::manifest::{Algorithm, Checksum};
+use super::sparse_file::SparseFile;
 use crate::backend::file::HostFile;
-use crate::image::{Access, BlockFile, CopyError, raw, tools};
+use crate::image::copy::{Before, Copier, Sink};
+use crate::image::{Access, BlockFile, CopyError, Disk, DiskError, raw, tools};
 use crate::store::record::hex;
 
 const CHUNK: usize = 1 << 20;
-const PAGE: usize = 4096;
-/// A VHDX file begins with this many bytes of metadata, which are mostly zeros.
-const METADATA_LEN: u64 = 4 << 20;
+static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; CHUNK]);
 
 /// Reads the file at `path`, and computes its checksum.
 pub(super) fn of(path: &Path, algorithm: Algorithm, observer: Observer<'_>) -> Result<Checksum, BackupError> {
@@ -42,11 +41,11 @@ pub(super) fn of(path: &Path, algorithm: Algorithm, observer: Observer<'_>) -> R
             digest => hex(&digest.map_err(at(path))?),
         }
     } else {
-        let mut digest = Digest::new(&file, length);
+        let mut digest = Digest::new();
         let mut done = 0;
         while let Some(data) = file.next_data(done).map_err(at(path))?.filter(|data| !data.is_empty()) {
             for index in chunks(data) {
-                digest.read(index).map_err(at(path))?;
+                digest.read(&file, length, index).map_err(at(path))?;
                 done = (index + 1) * CHUNK as u64;
                 if observer(&step, done, length).is_break() {
                     return Err(BackupError::Interrupted);
@@ -56,6 +55,56 @@ pub(super) fn of(path: &Path, algorithm: Algorithm, observer: Observer<'_>) -> R
         digest.finish()
     };
     Ok(Checksum { length, algorithm, digest, modified: modified(path) })
+}
+
+/// Reads `disk`, the image at `path`, and computes the same digest over its content.
+pub(super) fn of_content(
+    disk: &dyn Disk,
+    path: &Path,
+    observer: Observer<'_>,
+) -> Result<String, BackupError> {
+    let step = format!("Checking {}", path.file_name().unwrap_or_default().display());
+    let size = disk.geometry().size;
+    let mut progress = |done| observer(&step, done, size);
+    let mut sum = ContentSum { digest: Digest::new(), index: 0, prefix: Prefix::default() };
+    match Copier::new(&mut sum, Before::Zeros, &mut progress).copy(disk, 0..size) {
+        Err(CopyError::Stopped) => return Err(BackupError::Interrupted),
+        read => read.map_err(at(path))?,
+    }
+    sum.digest.add(sum.index, sum.prefix.of_chunk());
+    Ok(sum.digest.finish())
+}
+
+/// Sums data that arrives in ascending order.
+struct ContentSum {
+    digest: Digest,
+    /// The chunk that is arriving.
+    index: u64,
+    prefix: Prefix,
+}
+
+impl Sink for ContentSum {
+    fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
+        for_each_chunk(data, offset, |index, within, bytes| {
+            if index != self.index {
+                self.digest.add(self.index, std::mem::take(&mut self.prefix).of_chunk());
+                self.index = index;
+            }
+            self.prefix = self.prefix.with(within, bytes);
+        });
+        Ok(())
+    }
+}
+
+/// Splits `bytes`, which are at `offset`, and calls `see` with each chunk's index, the offset in it and its part.
+fn for_each_chunk(mut bytes: &[u8], mut offset: u64, mut see: impl FnMut(u64, usize, &[u8])) {
+    while !bytes.is_empty() {
+        let within = usize::try_from(offset % CHUNK as u64).unwrap_or_default();
+        let (now, later) = bytes.split_at(bytes.len().min(CHUNK - within));
+        see(offset / CHUNK as u64, within, now);
+        offset += now.len() as u64;
+        bytes = later;
+    }
 }
 
 /// The modification time of a file in nanoseconds since 1970, or zero.
@@ -69,18 +118,15 @@ const fn chunks(range: Range<u64>) -> Range<u64> {
     range.start / CHUNK as u64..range.end.div_ceil(CHUNK as u64)
 }
 
-struct Digest<'a> {
-    file: &'a HostFile,
-    length: u64,
+struct Digest {
     hash: Sha256,
     of_zeros: u32,
     buffer: Vec<u8>,
 }
 
-impl<'a> Digest<'a> {
-    fn new(file: &'a HostFile, length: u64) -> Self {
-        let buffer = vec![0; CHUNK];
-        Self { file, length, hash: Sha256::new(), of_zeros: crc32c(&buffer), buffer }
+impl Digest {
+    fn new() -> Self {
+        Self { hash: Sha256::new(), of_zeros: crc32c(&ZEROS), buffer: vec![0; CHUNK] }
     }
 
     fn add(&mut self, index: u64, crc: u32) {
@@ -90,10 +136,10 @@ impl<'a> Digest<'a> {
         }
     }
 
-    fn read(&mut self, index: u64) -> io::Result<()> {
+    fn read(&mut self, file: &HostFile, length: u64, index: u64) -> io::Result<()> {
         let offset = index * CHUNK as u64;
-        let len = usize::try_from(self.length.saturating_sub(offset)).unwrap_or(CHUNK).min(CHUNK);
-        self.file.read_exact_at(&mut self.buffer[..len], offset)?;
+        let len = usize::try_from(length.saturating_sub(offset)).unwrap_or(CHUNK).min(CHUNK);
+        file.read_exact_at(&mut self.buffer[..len], offset)?;
         self.buffer[len..].fill(0);
         self.add(index, crc32c(&self.buffer));
         Ok(())
@@ -111,34 +157,38 @@ struct Prefix {
     crc: u32,
 }
 
+impl Prefix {
+    /// Adds `bytes` at `within`, which is not before the end of this prefix.
+    fn with(self, within: usize, bytes: &[u8]) -> Self {
+        let crc = crc32c_append(self.crc, &ZEROS[self.len..within]);
+        Self { len: within + bytes.len(), crc: crc32c_append(crc, bytes) }
+    }
+
+    fn of_chunk(self) -> u32 {
+        self.with(CHUNK, &[]).crc
+    }
+}
+
 /// A new file that sums what is written to it. It is synced only at the end, as it has no use before that.
 #[derive(Debug)]
 pub(super) struct SummedFile {
     file: Arc<HostFile>,
     /// The chunks that have been written. `None` if not in ascending order, so that it must be read back.
     chunks: Mutex<BTreeMap<u64, Option<Prefix>>>,
-    zeros: Vec<u8>,
 }
 
 impl SummedFile {
     /// `file` must be empty.
     pub(super) fn new(file: Arc<HostFile>) -> Self {
-        Self { file, chunks: Mutex::default(), zeros: vec![0; CHUNK] }
+        Self { file, chunks: Mutex::default() }
     }
 
-    fn sum(&self, mut bytes: &[u8], mut offset: u64) {
+    fn sum(&self, bytes: &[u8], offset: u64) {
         let mut chunks = self.chunks.lock();
-        while !bytes.is_empty() {
-            let within = usize::try_from(offset % CHUNK as u64).unwrap_or_default();
-            let (now, later) = bytes.split_at(bytes.len().min(CHUNK - within));
-            let chunk = chunks.entry(offset / CHUNK as u64).or_insert(Some(Prefix::default()));
-            *chunk = chunk.filter(|prefix| prefix.len <= within).map(|Prefix { len, crc }| Prefix {
-                len: within + now.len(),
-                crc: crc32c_append(crc32c_append(crc, &self.zeros[len..within]), now),
-            });
-            offset += now.len() as u64;
-            bytes = later;
-        }
+        for_each_chunk(bytes, offset, |index, within, bytes| {
+            let chunk = chunks.entry(index).or_insert(Some(Prefix::default()));
+            *chunk = chunk.filter(|prefix| prefix.len <= within).map(|prefix| prefix.with(within, bytes));
+        });
     }
 
     /// Notes that `range` is about to be zeroed.
@@ -149,29 +199,15 @@ impl SummedFile {
         }
     }
 
-    /// Frees the zeros among the metadata, which are most of an unchanged clone's file.
-    fn trim(&self, length: u64) -> io::Result<()> {
-        let mut start = vec![0; usize::try_from(length.min(METADATA_LEN)).unwrap_or_default()];
-        self.file.read_exact_at(&mut start, 0)?;
-        let pages: Vec<_> =
-            (0..).step_by(PAGE).zip(start.as_chunks::<PAGE>().0.iter().map(|page| is_zero(page))).collect();
-        for run in pages.chunk_by(|one, next| one.1 == next.1) {
-            if let [(offset, true), ..] = *run {
-                self.file.punch_hole(offset..offset + (run.len() * PAGE) as u64)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Syncs the file, and returns its checksum.
     pub(super) fn finish(&self) -> io::Result<Checksum> {
         let length = self.file.len()?;
-        self.trim(length)?;
-        let mut digest = Digest::new(&self.file, length);
+        SparseFile(self.file.clone()).trim()?;
+        let mut digest = Digest::new();
         for (index, chunk) in self.chunks.lock().iter() {
             match chunk {
-                Some(Prefix { len, crc }) => digest.add(*index, crc32c_append(*crc, &self.zeros[*len..])),
-                None => digest.read(*index)?,
+                Some(prefix) => digest.add(*index, prefix.of_chunk()),
+                None => digest.read(&self.file, length, *index)?,
             }
         }
         self.file.sync_data()?;
@@ -208,7 +244,8 @@ impl BlockFile for SummedFile {
     }
 
     fn zero_range(&self, range: Range<u64>) -> io::Result<()> {
-        self.punch_hole(range)
+        self.forget(range.clone());
+        self.file.zero_range(range)
     }
 
     fn punch_hole(&self, range: Range<u64>) -> io::Result<()> {
@@ -216,9 +253,8 @@ impl BlockFile for SummedFile {
         self.file.punch_hole(range)
     }
 
-    /// The file is never written again, so it needs no room for that.
-    fn reserve(&self, _: Range<u64>) -> io::Result<()> {
-        Ok(())
+    fn reserve(&self, range: Range<u64>) -> io::Result<()> {
+        self.file.reserve(range)
     }
 
     fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {

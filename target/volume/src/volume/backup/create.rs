@@ -7,15 +7,17 @@ use rustix::io::Errno;
 use serde::Serialize;
 
 use super::Observer;
-use super::directory::{Directory, Link, partial, random_tag, rename};
+use super::directory::{Directory, Link, UNLISTED, random_tag};
 use super::error::{BackupError, at};
+use super::files::{create_private, partial, rename};
 use super::golden::FrozenGolden;
-use super::image::{self, NewImage};
+use super::image::{self, PartialImage};
 use super::manifest::{Base, Image, Manifest, SavedGolden, SavedLun, Shape, name_for};
-use super::model::{Captured, CapturedLun, Scope, Source};
-use super::reader::Reader;
-use super::transfer::{Writer, receive};
+use super::model::{Captured, CapturedLun, Lab, Scope, Source};
+use super::reader::{ReadError, Reader};
+use super::transfer::{Nowhere, put, receive};
 use super::verify::check_base;
+use crate::image::copy::{Before, Copier};
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::volume::host;
 use crate::volume::parallel::parallel_map;
@@ -70,8 +72,8 @@ pub fn tokens(directory: &Directory) -> Vec<String> {
     BTreeSet::from_iter(newest.into_values().flatten().cloned()).into_iter().collect()
 }
 
-/// Adds a backup of the `captured` LUNs to `directory`. With `full`, it depends on no earlier backup. A failure
-/// leaves the directory unchanged.
+/// Adds a backup of the `captured` LUNs to `directory`. With `full`, it depends on no earlier backup. A LUN that
+/// cannot be saved is left out. A failure leaves the directory unchanged.
 pub fn create(
     directory: &mut Directory,
     (reader, captured): (Reader, Captured),
@@ -79,23 +81,63 @@ pub fn create(
     observer: Observer<'_>,
 ) -> Result<Created, BackupError> {
     let add = || -> Result<_, BackupError> {
-        let (number, created) = (directory.next_number()?, captured.created);
         let manifest = Manifest {
-            number,
-            created,
+            number: directory.next_number()?,
+            created: captured.created,
             config: captured.config.clone(),
             luns: Vec::new(),
+            layers: Vec::new(),
             goldens: Vec::new(),
         };
         let goldens = captured.goldens.iter().map(|_| Progress::default()).collect();
         let run = Run { directory, captured: &captured, reader, full, observer, manifest, goldens };
-        let (manifest, luns, goldens) = run.copy_all()?;
-        directory.add(manifest)?;
-        Ok(Created { number, created, luns, goldens, notes: captured.notes, skipped: captured.skipped })
+        let (manifest, created) = run.copy_all()?;
+        directory.add(manifest).map(|()| created)
     };
-    add().inspect_err(|_| drop(directory.remove_garbage())).map_err(|error| match lacks_files(&error) {
+    let added = add();
+    // This also ends the markers of new golden images. The next command repeats it if it fails.
+    drop(directory.remove_garbage());
+    let mut created = added.map_err(|error| match lacks_files(&error) {
         true => BackupError::OpenFiles(error.into()),
         false => error,
+    })?;
+    if let Err(error) = note_deleted(directory, &captured.lab) {
+        created.notes.push(format!("`prune` will keep the backups of deleted disks for now: {error}"));
+    }
+    created.notes.extend(note_on_holes(directory, &created));
+    Ok(created)
+}
+
+/// Records which disks of earlier backups the server no longer has. Those of other labs, which may share the
+/// directory, stay as they are.
+fn note_deleted(directory: &mut Directory, lab: &Lab) -> Result<(), BackupError> {
+    let mut history = directory.history.clone();
+    history.deleted.clear();
+    let mut seen = BTreeSet::new();
+    for backup in directory.intact() {
+        let shares_disk = backup.luns.iter().any(|lun| lab.served.contains(&lun.disk.state.naa));
+        for disk in backup.luns.iter().map(|lun| &lun.disk).filter(|disk| seen.insert(&disk.state.naa)) {
+            let naa = &disk.state.naa;
+            let target = disk.lun.rsplit_once('/').unwrap_or_default().0;
+            let was_deleted = directory.history.deleted.get(naa).is_some_and(|last| *last >= backup.number);
+            let is_missed = (shares_disk || lab.targets.contains(target)) && !lab.failed.contains(&disk.lun);
+            if !lab.served.contains(naa) && (was_deleted || is_missed) {
+                history.deleted.insert(naa.clone(), backup.number);
+            }
+        }
+    }
+    directory.save_history(history)
+}
+
+/// Explains a large backup on a file system without holes. Elsewhere, each image has some among its metadata.
+fn note_on_holes(directory: &Directory, created: &Created) -> Option<String> {
+    let is_dense = |lun: &Copied| lun.file.metadata().is_ok_and(|found| lun.stored >= found.len());
+    created.luns.iter().all(is_dense).then(|| {
+        format!(
+            "the file system of {} reports no sparse files, so each changed block can take 2 MiB. On ext4, XFS or \
+             Btrfs, a backup takes only the space of its data",
+            directory.path.display()
+        )
     })
 }
 
@@ -141,10 +183,62 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn copy_all(mut self) -> Result<(Manifest, Vec<Copied>, Vec<CopiedGolden>), BackupError> {
+    fn copy_all(mut self) -> Result<(Manifest, Created), BackupError> {
         let captured = self.captured;
-        if !self.full {
-            (0..captured.goldens.len()).try_for_each(|index| self.find_golden(index))?;
+        let plans = self.plan()?;
+        let mut luns = Vec::new();
+        let mut skipped = captured.skipped.clone();
+        let mut unsynced = Vec::new();
+        for (index, (lun, (start, scope))) in captured.luns.iter().zip(plans).enumerate() {
+            match self.copy_lun((index, lun), start, &scope) {
+                Ok(finish) => unsynced.push((lun, finish)),
+                Err(error) => skipped.push(self.leave_out(lun, error)?),
+            }
+            if unsynced.len() < UNSYNCED_MAX && index + 1 < captured.luns.len() {
+                continue;
+            }
+            for (lun, finished) in
+                parallel_map(std::mem::take(&mut unsynced), |(lun, finish)| (lun, finish()))
+            {
+                match finished {
+                    Ok((saved, copied)) => {
+                        self.manifest.luns.push(saved);
+                        luns.push(copied);
+                    }
+                    Err(error) => skipped.push(self.leave_out(lun, error)?),
+                }
+            }
+        }
+        if luns.is_empty() {
+            return Err(BackupError::NothingSaved(skipped));
+        }
+        if luns.len() < captured.luns.len() {
+            self.manifest.restrict_config()?;
+            let of_luns = self.manifest.luns.iter().filter_map(|lun| lun.golden.as_ref());
+            self.manifest.goldens = self.manifest.goldens_of(of_luns).into_iter().cloned().collect();
+        }
+        let mut goldens = Vec::new();
+        for (golden, Progress { id, read, stored }) in captured.goldens.iter().zip(self.goldens) {
+            if let Some(id) = id.filter(|id| self.manifest.golden(id).is_some()) {
+                let file = self.directory.golden_path(&id);
+                goldens.push(CopiedGolden { image: golden.path.clone(), file, read, stored });
+            }
+        }
+        let number = self.manifest.number;
+        let notes = captured.notes.clone();
+        Ok((self.manifest, Created { number, created: captured.created, luns, goldens, notes, skipped }))
+    }
+
+    /// Chooses the parent of each LUN's image, and has the server preserve only what that lacks.
+    fn plan(&mut self) -> Result<Vec<(Start<'a>, Scope)>, BackupError> {
+        let captured = self.captured;
+        let goldens = if self.full { 0 } else { captured.goldens.len() };
+        for index in 0..goldens {
+            match self.find_golden(index) {
+                // Its clones then fail when it is to be stored.
+                Ok(()) | Err(BackupError::Read(ReadError::Unreadable(_))) => {}
+                Err(error) => return Err(error),
+            }
         }
         let mut plans = Vec::new();
         for (index, lun) in captured.luns.iter().enumerate() {
@@ -158,22 +252,20 @@ impl<'a> Run<'a> {
             self.reader.select(index, scope.clone())?;
             plans.push((start, scope));
         }
-        let (mut luns, mut unsynced) = (Vec::new(), Vec::new());
-        for (index, (lun, (start, scope))) in captured.luns.iter().zip(plans).enumerate() {
-            unsynced.push(self.copy_lun((index, lun), start, &scope)?);
-            if unsynced.len() == UNSYNCED_MAX || index + 1 == captured.luns.len() {
-                for finished in parallel_map(std::mem::take(&mut unsynced), |finish| finish()) {
-                    let (saved, copied) = finished?;
-                    self.manifest.luns.push(saved);
-                    luns.push(copied);
-                }
-            }
-        }
-        let report = |(golden, Progress { id, read, stored }): (&FrozenGolden, Progress)| {
-            let file = self.directory.golden_path(&id?);
-            Some(CopiedGolden { image: golden.path.clone(), file, read, stored })
+        Ok(plans)
+    }
+
+    /// Says why `lun` is not in the backup, or fails if `error` ends the backup of the others too.
+    fn leave_out(&mut self, lun: &CapturedLun, error: BackupError) -> Result<String, BackupError> {
+        let error = match error {
+            BackupError::Read(ReadError::Unreadable(_)) => error,
+            BackupError::Read(_) | BackupError::Interrupted => return Err(error),
+            _ if lacks_files(&error) => return Err(error),
+            _ if error.is_out_of_space() => BackupError::NoSpace(self.directory.path.clone()),
+            _ => error,
         };
-        Ok((self.manifest, luns, captured.goldens.iter().zip(self.goldens).filter_map(report).collect()))
+        self.reader.skip_rest()?;
+        Ok(format!("LUN {} was not backed up: {error}", lun.disk.lun))
     }
 
     /// Finds the newest backup of the LUN `naa`, as the parent of a new image whose golden image is `golden`.
@@ -262,17 +354,18 @@ impl<'a> Run<'a> {
     fn has_content(&mut self, index: usize, path: &Path) -> Result<bool, BackupError> {
         let (saved, observer) = (image::open(path)?, self.observer);
         let mut progress = |done| observer("Comparing a golden image", done, saved.disk.geometry().size);
-        let mut writer = Writer::new(None, Some(&*saved.disk), &mut progress);
+        let mut nowhere = Nowhere;
+        let mut copier = Copier::new(&mut nowhere, Before::Disk(&*saved.disk), &mut progress);
         self.reader.read(Source::Golden(index))?;
         self.goldens[index].read +=
-            receive(&mut self.reader, &mut |extent, data| Ok(writer.put(extent, data)?))?;
-        Ok(writer.changed == 0)
+            receive(&mut self.reader, &mut |extent, data| Ok(put(&mut copier, extent, data)?))?;
+        Ok(copier.changed() == 0)
     }
 
     /// Stores a golden image, unless that was done already. Returns its name in the manifest.
     fn copy_golden(&mut self, index: usize) -> Result<String, BackupError> {
         let (directory, captured) = (self.directory, self.captured);
-        let golden = captured.goldens.get(index).ok_or(super::reader::ReadError::Malformed)?;
+        let golden = captured.goldens.get(index).ok_or(ReadError::Malformed)?;
         if let Some(id) = &self.goldens[index].id {
             return Ok(id.clone());
         }
@@ -300,14 +393,20 @@ impl<'a> Run<'a> {
         };
         let id = format!("{}-{}", random_tag().map_err(at(&directory.path))?, name_for(&golden.path));
         let (path, parent) = (directory.golden_path(&id), parent.as_deref().map(image::open).transpose()?);
-        let new = NewImage::saved(&path)?;
-        new.format(golden.shape(), parent.as_ref())?;
+        let (new, sum) = PartialImage::saved(&path, golden.shape(), parent.as_ref())?;
         self.reader.read(Source::Golden(index))?;
-        new.fill(parent.as_ref(), self.observer, &mut |writer| {
-            let read = receive(&mut self.reader, &mut |extent, data| Ok(writer.put(extent, data)?))?;
+        new.fill(parent.as_ref(), self.observer, &mut |copier| {
+            let read = receive(&mut self.reader, &mut |extent, data| Ok(put(copier, extent, data)?))?;
             self.goldens[index].read += read;
             Ok(())
         })?;
+        let file = sum.finish().map_err(at(&path))?;
+        new.keep();
+        // The file must be unlocked before its clones can read it.
+        drop(sum);
+        // Its clones record its final name, before a manifest lists it.
+        create_private(&path.with_extension(UNLISTED))?;
+        rename(&partial(&path), &path)?;
         self.manifest.goldens.push(SavedGolden {
             id: id.clone(),
             path: golden.path.clone(),
@@ -316,11 +415,10 @@ impl<'a> Run<'a> {
             owner: golden.owner.clone(),
             golden: below,
             base,
-            file: new.finish()?,
+            file,
             replacement: None,
+            merge: None,
         });
-        // Its clones record its final name. It is garbage until a manifest lists it.
-        rename(&partial(&path), &path)?;
         self.goldens[index].stored = disk_usage(&path);
         Ok(self.goldens[index].id.insert(id).clone())
     }
@@ -351,26 +449,27 @@ impl<'a> Run<'a> {
             }
             _ => None,
         };
-        let inherit = |writer: &mut Writer<'_>, range| match &inherited {
-            Some((golden, layers)) => writer.copy_held(&*golden.disk, layers, range),
+        let inherit = |copier: &mut Copier<'_>, range| match &inherited {
+            Some((golden, layers)) => copier.copy_held(&*golden.disk, layers, range),
             None => Ok(()),
         };
         let path = directory.image_path(self.manifest.number, &disk.name);
-        let new = NewImage::saved(&path)?;
-        new.format(disk.shape(), parent.as_ref())?;
+        let (new, sum) = PartialImage::saved(&path, disk.shape(), parent.as_ref())?;
         self.reader.read(Source::Lun(index))?;
         let mut read = 0;
-        new.fill(parent.as_ref(), self.observer, &mut |writer| {
+        new.fill(parent.as_ref(), self.observer, &mut |copier| {
             let mut done = 0;
             read = receive(&mut self.reader, &mut |extent, data| {
-                inherit(writer, done..extent.offset)?;
+                inherit(copier, done..extent.offset)?;
                 done = extent.offset.saturating_add(extent.len);
-                Ok(writer.put(extent, data)?)
+                Ok(put(copier, extent, data)?)
             })?;
-            Ok(inherit(writer, done..disk.size)?)
+            Ok(inherit(copier, done..disk.size)?)
         })?;
         let (token, base) = (self.captured.token.clone(), earlier.map(|earlier| earlier.number));
         Ok(Box::new(move || {
+            let file = sum.finish().map_err(at(&path))?;
+            new.keep();
             let saved = SavedLun {
                 disk: disk.clone(),
                 path: Some(lun.path.clone()),
@@ -378,8 +477,9 @@ impl<'a> Run<'a> {
                 token: Some(token),
                 golden,
                 base,
-                file: new.finish()?,
+                file,
                 replacement: None,
+                merge: None,
                 _layer: None,
             };
             let stored = disk_usage(&partial(&path));

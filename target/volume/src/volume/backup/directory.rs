@@ -5,28 +5,35 @@
 //! | `lunkeep-backups.json` | The series, by which the server tells this directory's backups from others |
 //! | `backup-N.json` | The manifest of backup N |
 //! | `N-NAME.vhdx` | One of its images |
-//! | `golden-ID.vhdx` | A golden image, which is garbage unless a manifest lists it |
+//! | `golden-ID.vhdx` | A golden image |
+//! | `history.json` | What the manifests cannot show: the numbers of removed backups, and the disks that were deleted |
 //! | `backup-N.damaged`, `golden-ID.damaged` | `verify` has found damage, so `create` checks these images before it builds on them |
-//! | `*.partial` | Incomplete. Without `backup-N.json`, `backup-N.json.partial` also marks the images of N as garbage. |
+//! | `golden-ID.unlisted` | Marks a new golden image as garbage, unless a manifest lists it by now |
+//! | `*.partial` | Incomplete. Without `backup-N.json`, `backup-N.json.partial` lists images that are garbage. |
+//!
+//! No other file is ever removed, whatever its name.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::collections::BTreeMap;
+use std::fs::{self, File, TryLockError};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use super::error::{BackupError, at, damaged};
-use super::manifest::{self, Checksum, Image, Manifest, SavedLun};
+use super::files::{
+    PARTIAL, make_private, names_in, open_or_create, partial, remove, remove_image, rename, replace_record,
+    write_record,
+};
+use super::manifest::{self, Image, Manifest, SavedLun};
 use crate::backend::file::{HostFile, host_children};
 use crate::image::Format;
-use crate::limits::BACKUP_MANIFEST_LEN_MAX;
-use crate::store::record::{self, Record};
+use crate::store::record::Record;
 
 const SERIES: &str = "lunkeep-backups.json";
+const HISTORY: &str = "history.json";
 const GOLDEN: &str = "golden-";
-const PARTIAL: &str = ".partial";
+pub(super) const UNLISTED: &str = "unlisted";
 /// Held by `create` and `prune`.
 const WRITE_LOCK: &str = "write.lock";
 /// The lock file that `verify` and `restore` lock shared, and `prune` locks exclusively.
@@ -43,6 +50,20 @@ impl Record for Series {
     const VERSION: u32 = 1;
 }
 
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct History {
+    /// No new backup gets this number or a lower one, though its manifest may be gone.
+    last_number: u64,
+    /// The designators of the disks that their lab no longer has, each with the number of its last backup.
+    pub(super) deleted: BTreeMap<String, u64>,
+}
+
+impl Record for History {
+    const KIND: &'static str = "backup history";
+    const VERSION: u32 = 1;
+}
+
 /// The purpose for which a command opens the backup directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
@@ -56,8 +77,9 @@ pub enum Purpose {
 pub struct Directory {
     /// The canonical path of the backup directory.
     pub(crate) path: PathBuf,
-    /// Each backup, or why its manifest cannot be read.
-    pub backups: BTreeMap<u64, Result<Manifest, String>>,
+    /// Each manifest, or why it cannot be read.
+    pub(super) manifests: BTreeMap<u64, Result<Manifest, String>>,
+    pub(super) history: History,
     _locks: Vec<File>,
 }
 
@@ -66,7 +88,10 @@ pub(super) struct Link<'a> {
     /// The backup whose manifest describes it.
     pub(super) number: u64,
     pub(super) path: PathBuf,
-    pub(super) checksum: &'a Checksum,
+    pub(super) image: Image<'a>,
+    /// Whether it is a layer below an image that is being merged. That image's digest then covers it, and its
+    /// file may be gone.
+    pub(super) is_being_merged: bool,
     /// The file that marks it as damaged.
     pub(super) marker: PathBuf,
 }
@@ -78,9 +103,7 @@ impl Directory {
         }
         let path = named.canonicalize().map_err(at(named))?;
         let names = names_in(&path)?;
-        // Recognize a backup directory by its `SERIES` file or by any manifest, so that a restore still works
-        // if the `SERIES` file is lost.
-        if !names.iter().any(|name| name == SERIES || manifest_number(name).is_some()) {
+        if !has_backups(&names) {
             let is_ours =
                 |name: &String| name.starts_with(SERIES) || [WRITE_LOCK, READ_LOCK].contains(&&**name);
             match purpose {
@@ -90,15 +113,46 @@ impl Directory {
             }
         }
         let locks = lock(&path, purpose)?;
-        let mut directory = Self { path, backups: BTreeMap::new(), _locks: locks };
+        // Without it, `prune` only keeps the backups of deleted disks for longer.
+        let history = manifest::load(&path.join(HISTORY)).unwrap_or_default();
+        let mut directory = Self { path, manifests: BTreeMap::new(), history, _locks: locks };
         for number in names_in(&directory.path)?.iter().filter_map(|name| manifest_number(name)) {
             let manifest = Manifest::load(&directory.manifest_path(number), number);
-            directory.backups.insert(number, manifest.map_err(|error| error.to_string()));
+            let manifest = manifest.map(|manifest| directory.without_replacements(manifest));
+            directory.manifests.insert(number, manifest.map_err(|error| error.to_string()));
         }
         if matches!(purpose, Purpose::Add | Purpose::Remove) {
             directory.remove_garbage()?;
         }
         Ok(directory)
+    }
+
+    /// Whether `path` is missing, or has no sign of a backup directory.
+    pub(super) fn is_absent(path: &Path) -> bool {
+        !path.exists() || names_in(path).is_ok_and(|names| !has_backups(&names))
+    }
+
+    /// Settles the replacements that an interrupted `prune` of 0.2.0 has left: each file is the old or the new one.
+    fn without_replacements(&self, mut manifest: Manifest) -> Manifest {
+        for lun in &mut manifest.luns {
+            let path = self.image_path(manifest.number, &lun.disk.name);
+            if let Some(file) =
+                lun.replacement.take().filter(|_| self.is_replaced(&path, lun.golden.as_ref()))
+            {
+                lun.file = file;
+                lun.base = None;
+            }
+        }
+        for own in &mut manifest.goldens {
+            let path = self.golden_path(&own.id);
+            if let Some(file) =
+                own.replacement.take().filter(|_| self.is_replaced(&path, own.golden.as_ref()))
+            {
+                own.file = file;
+                own.base = None;
+            }
+        }
+        manifest
     }
 
     pub(super) fn series(&self) -> Result<String, BackupError> {
@@ -114,13 +168,18 @@ impl Directory {
             found => return found,
         }
         let series = random_tag().map_err(at(&path))?;
-        write_record(&partial(&path), &Series { series: series.clone() })?;
-        rename(&partial(&path), &path).map(|()| series)
+        replace_record(&path, &Series { series: series.clone() }).map(|()| series)
     }
 
-    /// The backups whose manifests can be read, the newest first.
-    pub(super) fn intact(&self) -> impl Iterator<Item = &Manifest> {
-        self.backups.values().rev().flatten()
+    /// Each backup, or why its manifest cannot be read, the oldest first.
+    pub fn backups(&self) -> impl DoubleEndedIterator<Item = (u64, &Result<Manifest, String>)> {
+        let all = self.manifests.iter().map(|(number, manifest)| (*number, manifest));
+        all.filter(|(_, manifest)| manifest.as_ref().map_or(true, Manifest::is_backup))
+    }
+
+    /// The manifests that can be read, the newest first. Some may have only layers.
+    pub fn intact(&self) -> impl Iterator<Item = &Manifest> {
+        self.manifests.values().rev().flatten()
     }
 
     /// The newest readable backup of the LUN `naa`.
@@ -129,24 +188,32 @@ impl Directory {
     }
 
     pub(super) fn backup(&self, number: u64) -> Result<&Manifest, BackupError> {
-        match self.backups.get(&number) {
+        match self.manifests.get(&number) {
             Some(found) => found.as_ref().map_err(|reason| BackupError::Named(reason.clone().into())),
             None => Err(BackupError::Absent { path: self.path.clone(), number: Some(number) }),
         }
     }
 
-    /// The next backup number. Image file names count too, so that images whose manifest was lost are not
-    /// overwritten.
+    /// The next backup number. It skips those of images whose manifest was lost, so that they are not overwritten.
     pub(super) fn next_number(&self) -> Result<u64, BackupError> {
-        let names = names_in(&self.path)?;
-        let numbers = names.iter().filter_map(|name| manifest_number(name).or_else(|| image_number(name)));
-        Ok(numbers.max().unwrap_or(0).saturating_add(1))
+        let taken = Vec::from_iter(names_in(&self.path)?.iter().filter_map(|name| image_number(name)));
+        let mut number = self.last_number().saturating_add(1);
+        while number < u64::MAX && taken.contains(&number) {
+            number += 1;
+        }
+        Ok(number)
     }
 
-    /// Lists every image file with its backup number, even if that backup's manifest is unreadable.
-    pub(super) fn images(&self) -> Result<Vec<(u64, PathBuf)>, BackupError> {
-        let names = names_in(&self.path)?.into_iter();
-        Ok(names.filter_map(|name| Some((image_number(&name)?, self.path.join(name)))).collect())
+    fn last_number(&self) -> u64 {
+        self.manifests.keys().copied().next_back().unwrap_or(0).max(self.history.last_number)
+    }
+
+    pub(super) fn save_history(&mut self, history: History) -> Result<(), BackupError> {
+        if history != self.history {
+            replace_record(&self.path.join(HISTORY), &history)?;
+            self.history = history;
+        }
+        Ok(())
     }
 
     fn manifest_path(&self, number: u64) -> PathBuf {
@@ -175,36 +242,58 @@ impl Directory {
     /// The file of `image`, which is in `backup`, followed by its parents.
     pub(super) fn chain<'a>(
         &'a self,
-        mut backup: &'a Manifest,
-        mut image: Image<'a>,
+        backup: &'a Manifest,
+        image: Image<'a>,
     ) -> Result<Vec<Link<'a>>, BackupError> {
-        let mut chain = Vec::new();
-        loop {
-            let (number, path) = (backup.number, self.path_of(backup, image));
-            let marker = match image {
-                Image::Lun(_) => self.damage_marker(number),
-                Image::Golden(_) => path.with_extension("damaged"),
-            };
-            let (checksum, base) = match image.checksums() {
-                (_, Some(replacement)) if self.is_replaced(&path, image) => (replacement, None),
-                (file, _) => (file, image.base()),
-            };
-            chain.push(Link { number, path, checksum, marker });
-            image = match (base, image.golden().and_then(|id| backup.golden(id))) {
-                (Some((base, naa)), _) => {
-                    backup = self.backup(base)?;
-                    let lacks = || damaged(&self.manifest_path(base), format_args!("it lacks the LUN {naa}"));
-                    Image::Lun(backup.lun(naa).ok_or_else(lacks)?)
-                }
-                (None, Some(golden)) => Image::Golden(golden),
-                (None, None) => return Ok(chain),
-            };
-        }
+        self.links(backup, image).collect()
     }
 
-    /// Whether the file of `image` has no parent other than its golden image.
-    fn is_replaced(&self, path: &Path, image: Image<'_>) -> bool {
-        let golden = image.golden().map(|id| host_children::identity_at(&self.golden_path(id), Format::Vhdx));
+    /// The [chain](Self::chain) of `image`. It ends with an error if a manifest is missing or damaged.
+    pub(super) fn links<'a>(
+        &'a self,
+        backup: &'a Manifest,
+        image: Image<'a>,
+    ) -> impl Iterator<Item = Result<Link<'a>, BackupError>> {
+        let mut next = Some(Ok((backup, image)));
+        // The lowest backup of a merge in which the next image takes part.
+        let mut down_to = None;
+        std::iter::from_fn(move || {
+            let (backup, image) = match next.take()? {
+                Ok(found) => found,
+                Err(error) => return Some(Err(error)),
+            };
+            let path = self.path_of(backup, image);
+            let marker = match image {
+                Image::Lun(_) => self.damage_marker(backup.number),
+                Image::Golden(_) => path.with_extension("damaged"),
+            };
+            let link =
+                Link { number: backup.number, path, image, is_being_merged: down_to.is_some(), marker };
+            down_to = image.merge().map(|merge| merge.down_to).or(down_to);
+            down_to = down_to.filter(|lowest| image.base().is_some_and(|(base, _)| base >= *lowest));
+            next = self.parent(backup, image).transpose();
+            Some(Ok(link))
+        })
+    }
+
+    /// The parent of `image`, with the manifest that lists it.
+    pub(super) fn parent<'a>(
+        &'a self,
+        backup: &'a Manifest,
+        image: Image<'a>,
+    ) -> Result<Option<(&'a Manifest, Image<'a>)>, BackupError> {
+        let Some((number, naa)) = image.base() else {
+            let golden = image.golden().and_then(|id| backup.golden(id));
+            return Ok(golden.map(|golden| (backup, Image::Golden(golden))));
+        };
+        let base = self.backup(number)?;
+        let lacks = || damaged(&self.manifest_path(number), format_args!("it lacks the LUN {naa}"));
+        Ok(Some((base, Image::Lun(base.image_of(naa).ok_or_else(lacks)?))))
+    }
+
+    /// Whether the file at `path` has no parent other than the golden image `golden`.
+    fn is_replaced(&self, path: &Path, golden: Option<&String>) -> bool {
+        let golden = golden.map(|id| host_children::identity_at(&self.golden_path(id), Format::Vhdx));
         match (host_children::link_at(path, Format::Vhdx), golden) {
             (Ok(Some(link)), Some(Ok(golden))) => link.ids.contains(&golden),
             (link, _) => link.is_ok_and(|link| link.is_none()),
@@ -221,28 +310,26 @@ impl Directory {
         }
         self.sync()?;
         let renamed = rename(&partial(&path), &path);
-        // If the rename succeeded and only its sync failed, the backup exists. Add it to `backups`, so that
+        // If the rename succeeded and only its sync failed, the backup exists. Add it to `manifests`, so that
         // its golden images are kept.
         if path.exists() {
-            self.backups.insert(manifest.number, Ok(manifest));
+            self.manifests.insert(manifest.number, Ok(manifest));
         }
         renamed
     }
 
     pub(super) fn update(&mut self, manifest: Manifest) -> Result<(), BackupError> {
-        let path = self.manifest_path(manifest.number);
-        write_record(&partial(&path), &manifest)?;
-        rename(&partial(&path), &path)?;
-        self.backups.insert(manifest.number, Ok(manifest));
+        replace_record(&self.manifest_path(manifest.number), &manifest)?;
+        self.manifests.insert(manifest.number, Ok(manifest));
         Ok(())
     }
 
-    /// Removes backups, in an order that a power cut keeps.
+    /// Removes manifests with their images, in an order that a power cut keeps. That needs no free space.
     pub(super) fn remove(&mut self, numbers: &[u64]) -> Result<(), BackupError> {
         for number in numbers {
             let path = self.manifest_path(*number);
             rename(&path, &partial(&path))?;
-            self.backups.remove(number);
+            self.manifests.remove(number);
         }
         self.remove_garbage()
     }
@@ -253,34 +340,72 @@ impl Directory {
     }
 
     /// Removes the incomplete files of failed or killed commands. The caller holds the write lock.
-    pub(super) fn remove_garbage(&self) -> Result<(), BackupError> {
+    pub(super) fn remove_garbage(&mut self) -> Result<(), BackupError> {
         let names = names_in(&self.path)?;
-        let remove = |name: &String| {
-            let path = self.path.join(name);
-            fs::remove_file(&path).map_err(at(&path))
-        };
-        let partials = || names.iter().filter_map(|name| Some((name, name.strip_suffix(PARTIAL)?)));
-        let unfinished = partials().filter(|(_, whole)| !names.iter().any(|name| name == whole));
-        let numbers = BTreeSet::from_iter(unfinished.filter_map(|(_, whole)| manifest_number(whole)));
-        if !numbers.is_empty() {
-            let is_garbage = |name: &&String| image_number(name).is_some_and(|it| numbers.contains(&it));
-            names.iter().filter(is_garbage).try_for_each(remove)?;
-            numbers.iter().for_each(|number| drop(fs::remove_file(self.damage_marker(*number))));
+        let incomplete = Vec::from_iter(names.iter().filter_map(|name| name.strip_suffix(PARTIAL)));
+        let mut removed = Vec::new();
+        for name in &incomplete {
+            match manifest_number(name) {
+                Some(number) if !self.manifests.contains_key(&number) => removed.push(number),
+                _ if is_written_in_steps(name) => remove(&partial(&self.path.join(name)))?,
+                _ => {}
+            }
+        }
+        for number in &removed {
+            self.remove_images_of(*number)?;
+        }
+        if let Some(&highest) = removed.iter().max() {
             self.sync()?;
+            if highest > self.last_number() {
+                self.save_history(History { last_number: highest, ..self.history.clone() })?;
+            }
         }
-        let is_ours = |whole| {
-            manifest_number(whole).or_else(|| image_number(whole)).is_some()
-                || golden_id(whole).is_some()
-                || whole == SERIES
-        };
-        partials().filter(|(_, whole)| is_ours(whole)).try_for_each(|(name, _)| remove(name))?;
-        // An image whose manifest is lost or unreadable may need any golden image.
-        if self.images()?.iter().any(|(number, _)| self.backup(*number).is_err()) {
-            return Ok(());
+        for number in removed {
+            remove(&partial(&self.manifest_path(number)))?;
         }
-        let is_unlisted = |id| self.intact().all(|backup| backup.golden(id).is_none());
-        names.iter().filter(|name| golden_id(name).is_some_and(is_unlisted)).try_for_each(remove)
+        for name in names.iter().filter(|name| Path::new(name).extension() == Some(UNLISTED.as_ref())) {
+            if let Some(id) = golden_id(name) {
+                self.remove_golden(id, None)?;
+                remove(&self.path.join(name))?;
+            }
+        }
+        Ok(())
     }
+
+    /// Removes the images that the `.partial` manifest of `number` lists.
+    fn remove_images_of(&self, number: u64) -> Result<(), BackupError> {
+        remove(&self.damage_marker(number))?;
+        let manifest = match Manifest::load(&partial(&self.manifest_path(number)), number) {
+            // A kill has cut it short before any image got its final name, or the user has removed a damaged backup.
+            Err(BackupError::Damaged { .. } | BackupError::Store(_)) => return Ok(()),
+            loaded => loaded?,
+        };
+        for image in manifest.images() {
+            match image {
+                Image::Lun(_) => remove_image(&self.path_of(&manifest, image))?,
+                Image::Golden(golden) => self.remove_golden(&golden.id, None)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a golden image, unless a manifest other than that of `except` lists it. One that cannot be read may
+    /// list any.
+    pub(super) fn remove_golden(&self, id: &str, except: Option<u64>) -> Result<(), BackupError> {
+        for (number, manifest) in &self.manifests {
+            if Some(*number) != except && manifest.as_ref().map_or(true, |it| it.golden(id).is_some()) {
+                return Ok(());
+            }
+        }
+        let path = self.golden_path(id);
+        remove(&path)?;
+        remove(&path.with_extension("damaged"))
+    }
+}
+
+/// Recognizes a backup directory by any manifest too, so that a restore works if the series is lost.
+fn has_backups(names: &[String]) -> bool {
+    names.iter().any(|name| name == SERIES || manifest_number(name).is_some())
 }
 
 fn lock(directory: &Path, purpose: Purpose) -> Result<Vec<File>, BackupError> {
@@ -289,37 +414,37 @@ fn lock(directory: &Path, purpose: Purpose) -> Result<Vec<File>, BackupError> {
         Err(TryLockError::WouldBlock) => Err(BackupError::Busy(directory.into())),
         Err(TryLockError::Error(error)) => Err(at(path)(error)),
     };
-    let open = |path: &Path| OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path);
     let exclusive = |name| {
         let path = directory.join(name);
-        let file = open(&path).map_err(at(&path))?;
+        let file = open_or_create(&path).map_err(at(&path))?;
         let locked = file.try_lock();
         checked(file, &path, locked)
     };
     match purpose {
         Purpose::List => Ok(Vec::new()),
         Purpose::Add => {
-            // Create the read lock file now. Otherwise a later reader with other permissions would create and
-            // own it.
-            drop(open(&directory.join(READ_LOCK)));
+            // Otherwise a later reader with other permissions might be unable to create it.
+            drop(open_or_create(&directory.join(READ_LOCK)));
             Ok(vec![exclusive(WRITE_LOCK)?])
         }
         Purpose::Remove => Ok(vec![exclusive(WRITE_LOCK)?, exclusive(READ_LOCK)?]),
         Purpose::Read => {
             let path = directory.join(READ_LOCK);
             // Read-only media need no lock.
-            let Ok(file) = open(&path).or_else(|_| File::open(&path)) else { return Ok(Vec::new()) };
+            let Ok(file) = open_or_create(&path).or_else(|_| File::open(&path)) else {
+                return Ok(Vec::new());
+            };
             let locked = file.try_lock_shared();
             Ok(vec![checked(file, &path, locked)?])
         }
     }
 }
 
-/// The names in a directory, except `lost+found`, which even an empty ext4 file system has.
-pub(super) fn names_in(directory: &Path) -> Result<Vec<String>, BackupError> {
-    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
-    let names: io::Result<Vec<_>> = directory.read_dir().and_then(|entries| entries.map(name).collect());
-    Ok(names.map_err(at(directory))?.into_iter().filter(|name| name != "lost+found").collect())
+/// Whether a command writes the file `name` under a `.partial` name first.
+fn is_written_in_steps(name: &str) -> bool {
+    manifest_number(name).or_else(|| image_number(name)).is_some()
+        || golden_id(name).is_some()
+        || [SERIES, HISTORY].contains(&name)
 }
 
 fn number(digits: &str) -> Option<u64> {
@@ -338,13 +463,7 @@ fn image_number(name: &str) -> Option<u64> {
 fn golden_id(name: &str) -> Option<&str> {
     let (id, extension) = name.strip_prefix(GOLDEN)?.split_once('.')?;
     let is_tag = |tag: &str| tag.len() == 8 && tag.bytes().all(|digit| digit.is_ascii_hexdigit());
-    (is_tag(id.split_once('-')?.0) && matches!(extension, "vhdx" | "damaged")).then_some(id)
-}
-
-pub(super) fn partial(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(PARTIAL);
-    name.into()
+    (is_tag(id.split_once('-')?.0) && matches!(extension, "vhdx" | UNLISTED)).then_some(id)
 }
 
 /// Eight random hexadecimal digits.
@@ -352,38 +471,4 @@ pub fn random_tag() -> io::Result<String> {
     getrandom::u32()
         .map(|number| format!("{number:08x}"))
         .map_err(|error| io::Error::other(error.to_string()))
-}
-
-/// Creates a directory with mode 0700, unless it exists. A missing parent is not created, since it may be on
-/// an unmounted file system.
-pub(super) fn make_private(path: &Path) -> Result<(), BackupError> {
-    match DirBuilder::new().mode(0o700).create(path) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        made => made.and_then(|()| File::open(path.join(".."))?.sync_all()).map_err(at(path)),
-    }
-}
-
-/// Creates a file that only its owner can read.
-pub(super) fn create_private(path: &Path) -> Result<File, BackupError> {
-    OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path).map_err(at(path))
-}
-
-/// Creates a file with [`create_private`], writes `bytes` to it, and syncs the file and its directory.
-pub(super) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
-    let mut file = create_private(path)?;
-    let written = file.write_all(bytes).and_then(|()| file.sync_all());
-    let written = written.and_then(|()| HostFile::sync_folder_of(path));
-    written.inspect_err(|_| drop(fs::remove_file(path))).map_err(at(path))
-}
-
-fn write_record(path: &Path, record: &impl Record) -> Result<(), BackupError> {
-    let bytes = record::encode(record, 0).map_err(at(path))?;
-    if bytes.len() as u64 > BACKUP_MANIFEST_LEN_MAX {
-        return Err(at(path)(io::Error::from(io::ErrorKind::FileTooLarge)));
-    }
-    write_private(path, &bytes)
-}
-
-pub(super) fn rename(from: &Path, to: &Path) -> Result<(), BackupError> {
-    fs::rename(from, to).and_then(|()| HostFile::sync_folder_of(to)).map_err(at(to))
 }

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use lunkeep_common::text::shell;
 
 use super::reader::ReadError;
-use crate::image::CopyError;
+use crate::image::disk::is_out_of_space;
+use crate::image::{CopyError, DiskError};
 use crate::store::StoreError;
 
 #[derive(Debug, thiserror::Error)]
@@ -31,15 +32,31 @@ pub enum BackupError {
     NoDirectory(PathBuf),
     #[error("{} is not empty; name a new or empty directory", .0.display())]
     NotEmpty(PathBuf),
+    #[error(
+        "{} held backups of these disks, but is missing or empty now. Mount its file system, or begin again with --init",
+        .0.display()
+    )]
+    Missing(PathBuf),
+    #[error("{} is on {}, which is not mounted. Mount it, or begin again with --init", path.display(), point.display())]
+    Unmounted { path: PathBuf, point: PathBuf },
+    #[error("no LUN was backed up:\n{}", .0.join("\n"))]
+    NothingSaved(Vec<String>),
+    #[error(
+        "{} was written while its internal snapshots were copied, and keeps its content. Stop the hosts that use it, \
+         and retry",
+        .0.display()
+    )]
+    Written(PathBuf),
+    #[error(
+        "{} is smaller than in the backup, and has internal snapshots; first run `qemu-img resize {} {size}`",
+        path.display(), shell(&path.to_string_lossy())
+    )]
+    Shrunk { path: PathBuf, size: u64 },
     #[error("another backup command is using {}; retry when it has ended", .0.display())]
     Busy(PathBuf),
     #[error("{} has no backup{}", path.display(), number.map(|number| format!(" {number}")).unwrap_or_default())]
     Absent { path: PathBuf, number: Option<u64> },
-    #[error(
-        "the file system of {} is almost full. Free some space. `backup prune` needs none to remove the newest \
-         backup, but needs room for a full copy to remove one that a later backup is based on",
-        .0.display()
-    )]
+    #[error("the file system of {} is almost full; free some space, for example with `backup prune`", .0.display())]
     NoSpace(PathBuf),
     #[error("{place} has no LUN {name}; `backup list` shows its LUNs")]
     NoLun { place: String, name: String },
@@ -61,7 +78,8 @@ pub enum BackupError {
     StillServed(String),
     #[error(
         "LUN {lun} is not a VHDX, VHD, raw or qcow2 file, which could be replaced in one step. Stop serving it, and \
-         write {} to it with `image convert`, or with `qemu-img convert -n -O raw` if it is a device or an NBD export",
+         convert {} with `image convert`. For a device or an NBD export, convert it to a raw file, and write that \
+         with `qemu-img convert -n -f raw -O raw`",
         saved.display()
     )]
     NotAFile { lun: String, saved: PathBuf },
@@ -98,6 +116,20 @@ pub enum BackupError {
     OpenFiles(Box<Self>),
     #[error("interrupted")]
     Interrupted,
+}
+
+impl BackupError {
+    /// Whether the cause is a full file system.
+    pub(super) fn is_out_of_space(&self) -> bool {
+        let mut cause: Option<&(dyn Error + 'static)> = Some(self);
+        while let Some(error) = cause {
+            if is_out_of_space(error) || matches!(error.downcast_ref(), Some(DiskError::NoSpace)) {
+                return true;
+            }
+            cause = error.source();
+        }
+        false
+    }
 }
 
 impl From<CopyError> for BackupError {

@@ -1,31 +1,23 @@
-//! Opens and creates the images of backups.
+//! Opens and creates the VHDX files of backups and of restored labs.
 
-use std::cell::Cell;
-use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-
-use rustix::fs::statvfs;
 
 use super::Observer;
 use super::checksum::SummedFile;
-use super::directory::{Link, create_private, partial};
+use super::directory::Link;
 use super::error::{BackupError, at, named};
-use super::manifest::{Checksum, Shape};
-use super::transfer::Writer;
-use crate::backend::file::{HostEnvironment, HostFile, ParentFolders, host_parents};
-use crate::image::{
-    Access, BlockFile, ChildOptions, CopyError, CreateOptions, Disk, DiskError, Format, raw, vhdx,
-};
+use super::files::{create_private, partial};
+use super::manifest::Shape;
+use super::sparse_file::SparseFile;
+use crate::backend::file::new_file::{Existing, NewFile};
+use crate::backend::file::{HostEnvironment, ParentFolders, host_parents};
+use crate::image::copy::{Before, Copier};
+use crate::image::{Access, BlockFile, ChildOptions, CopyError, Disk, Format, vhdx};
 use crate::settings::lun::LunSettings;
 use crate::settings::paths::folder_of;
-use crate::volume::host::environment;
+use crate::volume::create::new_image::{Blueprint, NewImage};
 use crate::volume::images::{self, OpenImage};
-use crate::volume::writeback::Writeback;
-
-/// A backup leaves 5% of its file system free, clamped to this range of bytes, since served images may be on
-/// the same file system.
-const MARGIN: (u64, u64) = (8 << 20, 1 << 30);
 
 fn open_with(path: &Path, parents: &Arc<ParentFolders>) -> Result<OpenImage, BackupError> {
     let spec = LunSettings { format: Some(Format::Vhdx.into()), ..LunSettings::of(path) }.image();
@@ -41,124 +33,128 @@ pub(super) fn open(path: &Path) -> Result<OpenImage, BackupError> {
 pub(super) fn layers_above(chain: &[Link<'_>], root: &Path) -> Result<Vec<Arc<dyn Disk>>, BackupError> {
     let parents = Arc::default();
     let above = chain.iter().take_while(|link| link.path != root);
-    above.map(|link| open_with(&link.path, &parents).map(|image| image.disk)).collect()
+    let present = above.filter(|link| !link.is_being_merged || link.path.exists());
+    present.map(|link| open_with(&link.path, &parents).map(|image| image.disk)).collect()
 }
 
 /// The steps that fill a disk.
-pub(super) type Fill<'a> = &'a mut dyn FnMut(&mut Writer<'_>) -> Result<(), BackupError>;
+pub(super) type Fill<'a> = &'a mut dyn FnMut(&mut Copier<'_>) -> Result<(), BackupError>;
 
-/// Has `fill` write to `to`, which is in `file` and reads as `old`. With `leaves_margin`, fails before the file
-/// system is full.
+/// Has `fill` write to `disk`, which is `image` and reads as `before`, and closes it.
 pub(super) fn write(
-    (to, file): (&dyn Disk, &HostFile),
-    old: Option<&dyn Disk>,
-    leaves_margin: bool,
+    image: &NewImage,
+    disk: &Arc<dyn Disk>,
+    before: Before<'_>,
     observer: Observer<'_>,
     fill: Fill<'_>,
 ) -> Result<(), BackupError> {
-    let (path, size) = (file.path(), to.geometry().size);
+    let file = image.file();
+    let path = file.path();
+    let size = disk.geometry().size;
     let step = format!("Writing {}", path.file_stem().unwrap_or_default().display());
-    let is_full = Cell::new(false);
-    let mut progress = |done| {
-        is_full.set(leaves_margin && is_almost_full(path));
-        if is_full.get() { ControlFlow::Break(()) } else { observer(&step, done, size) }
-    };
-    let mut writer = Writer::new(Some(to), old, &mut progress);
-    writer.writeback = Writeback::start(file);
-    let filled = fill(&mut writer);
-    drop(writer);
-    filled.and_then(|()| Ok(to.close().map_err(CopyError::Write)?)).map_err(|error| match error {
-        BackupError::Interrupted if is_full.get() => BackupError::NoSpace(folder_of(path).into()),
-        BackupError::Copy(CopyError::Write(DiskError::NoSpace)) if leaves_margin => {
-            BackupError::NoSpace(folder_of(path).into())
-        }
+    let mut progress = |done| observer(&step, done, size);
+    let mut sink = image.sink(disk.clone());
+    let filled = fill(&mut Copier::new(&mut sink, before, &mut progress));
+    filled.and_then(|()| Ok(disk.close().map_err(CopyError::Write)?)).map_err(|error| match error {
         BackupError::Copy(error) => at(path)(error),
         error => error,
     })
 }
 
-fn is_almost_full(path: &Path) -> bool {
-    statvfs(path).is_ok_and(|found| {
-        let margin = (found.f_blocks.saturating_mul(found.f_frsize) / 20).clamp(MARGIN.0, MARGIN.1);
-        found.f_blocks > 0 && found.f_bavail.saturating_mul(found.f_frsize) < margin
-    })
+/// A VHDX file that is being written, under a name that ends in `.partial`.
+pub(super) struct PartialImage {
+    pub(super) image: NewImage,
+    shape: Shape,
 }
 
-/// A VHDX file that is still being written, under a name ending in `.partial`.
-pub(super) struct NewImage<F = SummedFile> {
-    pub(super) path: PathBuf,
-    pub(super) file: Arc<HostFile>,
-    pub(super) content: Arc<F>,
-    leaves_margin: bool,
-}
-
-impl NewImage<HostFile> {
-    /// Creates the empty file of a restored disk.
-    pub(super) fn restored(path: &Path) -> Result<Self, BackupError> {
-        let path = partial(path);
-        let file =
-            Arc::new(HostFile::locked(create_private(&path)?, &path, Access::ReadWrite).map_err(named)?);
-        Ok(Self { path, content: file.clone(), file, leaves_margin: false })
-    }
-}
-
-impl NewImage {
-    /// Creates an empty file in a backup directory.
-    pub(super) fn saved(path: &Path) -> Result<Self, BackupError> {
-        let NewImage { path, file, .. } = NewImage::restored(path)?;
-        Ok(Self { path, content: Arc::new(SummedFile::new(file.clone())), file, leaves_margin: true })
+impl PartialImage {
+    /// Creates an empty image of a backup for `path`. It is a differencing disk if `parent` is given.
+    pub(super) fn saved(
+        path: &Path,
+        shape: Shape,
+        parent: Option<&OpenImage>,
+    ) -> Result<(Self, Arc<SummedFile>), BackupError> {
+        let new = create_partial(path)?;
+        let sum = Arc::new(SummedFile::new(new.file()));
+        Ok((Self::create(new, Arc::new(SparseFile(sum.clone())), shape, parent)?, sum))
     }
 
-    /// Makes the file a sparse copy of `source`.
-    pub(super) fn duplicate(
+    /// The same for a disk that will be served.
+    pub(super) fn restored(
+        path: &Path,
+        shape: Shape,
+        parent: Option<&OpenImage>,
+    ) -> Result<Self, BackupError> {
+        let new = create_partial(path)?;
+        let content = new.file();
+        Self::create(new, content, shape, parent)
+    }
+
+    fn create(
+        new: NewFile,
+        content: Arc<dyn BlockFile>,
+        shape: Shape,
+        parent: Option<&OpenImage>,
+    ) -> Result<Self, BackupError> {
+        let mut image = NewImage::of(new, Format::Vhdx).through(content.clone());
+        let Shape { size, logical_block, physical_block } = shape;
+        if let Some(parent) = parent {
+            format_child(&*content, image.file().path(), shape, parent)?;
+        } else {
+            image
+                .format(&Blueprint::sparse(Format::Vhdx, size, logical_block, physical_block))
+                .map_err(named)?;
+        }
+        Ok(Self { image, shape })
+    }
+
+    /// Has `fill` write to the disk, which reads as `parent` so far.
+    pub(super) fn fill(
         &self,
-        source: &Arc<HostFile>,
+        parent: Option<&OpenImage>,
         observer: Observer<'_>,
+        fill: Fill<'_>,
     ) -> Result<(), BackupError> {
-        let bytes_of =
-            |file: Arc<dyn BlockFile>, access| raw::open_with_blocks(file, access, raw::USUAL_BLOCK);
-        let from = bytes_of(source.clone(), Access::ReadOnly).map_err(at(source.path()))?;
-        let length = from.geometry().size;
-        self.content.set_len(length).map_err(at(&self.path))?;
-        let to = bytes_of(self.content.clone(), Access::ReadWrite).map_err(at(&self.path))?;
-        write((&*to, &self.file), None, true, observer, &mut |writer| Ok(writer.copy(&*from, 0..length)?))
-    }
-
-    /// Syncs and closes the file.
-    pub(super) fn finish(self) -> Result<Checksum, BackupError> {
-        self.content.finish().map_err(at(&self.path))
-    }
-}
-
-impl<F: BlockFile + 'static> NewImage<F> {
-    /// Formats the file as an empty VHDX, which is a differencing disk if `parent` is given.
-    pub(super) fn format(&self, shape: Shape, parent: Option<&OpenImage>) -> Result<(), BackupError> {
-        let Shape { size, logical_block: logical_sector, physical_block: physical_sector } = shape;
-        let Some(parent) = parent else {
-            let (logical_sector, physical_sector) = (Some(logical_sector), Some(physical_sector));
-            let options = CreateOptions { logical_sector, physical_sector, ..CreateOptions::dynamic(size) };
-            return Format::Vhdx.create(&*self.content, &options, &HostEnvironment).map_err(at(&self.path));
-        };
-        let (path, content): (_, Arc<dyn BlockFile>) = (parent.file.path(), parent.file.clone());
-        let id = Format::Vhdx.identity(&content).map_err(at(path))?;
-        let parent = host_parents::record(path, folder_of(&self.path), id).map_err(at(path))?;
-        let options = ChildOptions { parent, size, block_size: None, logical_sector, physical_sector };
-        vhdx::create_child_of(&*self.content, &options, &content, &HostEnvironment).map_err(at(&self.path))
+        let before = parent.map_or(Before::Zeros, |parent| Before::Disk(&*parent.disk));
+        write(&self.image, &self.open()?, before, observer, fill)
     }
 
     /// Opens the disk for writing.
     pub(super) fn open(&self) -> Result<Arc<dyn Disk>, BackupError> {
-        let lineage = Arc::<ParentFolders>::default().lineage(&self.file).map_err(at(&self.path))?;
-        Format::Vhdx.open_for_upkeep(self.content.clone(), &environment(), &lineage).map_err(at(&self.path))
+        self.image.open(self.shape.logical_block, &Arc::default()).map_err(named)
     }
 
-    /// Has `fill` write to the disk, which reads as `old` so far.
-    pub(super) fn fill(
-        &self,
-        old: Option<&OpenImage>,
-        observer: Observer<'_>,
-        fill: Fill<'_>,
-    ) -> Result<(), BackupError> {
-        write((&*self.open()?, &self.file), old.map(|old| &*old.disk), self.leaves_margin, observer, fill)
+    /// Closes the file, which keeps its name and must have been synced.
+    pub(super) fn keep(self) {
+        self.image.into_file().keep();
     }
+
+    /// Syncs the file, and gives it its final name.
+    pub(super) fn commit(self) -> Result<(), BackupError> {
+        self.image.into_file().commit(Existing::Keep).map_err(named)
+    }
+}
+
+fn create_partial(path: &Path) -> Result<NewFile, BackupError> {
+    let temporary = partial(path);
+    NewFile::named(create_private(&temporary)?, &temporary, path).map_err(named)
+}
+
+fn format_child(
+    file: &dyn BlockFile,
+    path: &Path,
+    shape: Shape,
+    parent: &OpenImage,
+) -> Result<(), BackupError> {
+    let parent_path = parent.file.path();
+    let parent_file: Arc<dyn BlockFile> = parent.file.clone();
+    let id = Format::Vhdx.identity(&parent_file).map_err(at(parent_path))?;
+    let options = ChildOptions {
+        parent: host_parents::record(parent_path, folder_of(path), id).map_err(at(parent_path))?,
+        size: shape.size,
+        block_size: None,
+        logical_sector: shape.logical_block,
+        physical_sector: shape.physical_block,
+    };
+    vhdx::create_child_of(file, &options, &parent_file, &HostEnvironment).map_err(at(path))
 }

@@ -1,7 +1,7 @@
 //! Restores one disk in its place.
 //!
-//! The command writes a new file beside the image, with the same format and parent, and one rename then replaces
-//! the image. The disk's state stays as it is, so no fence is lifted. If the disk is served, the server renames the
+//! The command writes a new file beside the image, with the same format, options and parent, and one rename then
+//! replaces the image. The disk's state stays as it is, so no fence is lifted. If the disk is served, the server renames the
 //! file ([`install`]), and never reads the backup directory.
 //!
 //! Only the user's words say which file is replaced. A path in the backup may lead to the original of a copied or
@@ -17,29 +17,28 @@ use serde::{Deserialize, Serialize};
 use super::directory::Directory;
 use super::error::{BackupError, at, named};
 use super::manifest::{Manifest, SavedLun, Shape};
+use super::rebuild::{Layout, Rebuilt};
 use super::restore::{self, Fencing};
 use super::verify::Checker;
-use super::{Observer, golden, image, names};
+use super::{Observer, image, names};
 use crate::backend::file::host_file::mark;
-use crate::backend::file::new_file::{Existing, NewFile, folder_of};
-use crate::backend::file::{HostFile, ParentFolders, host_children};
-use crate::backend::qemu::create_qcow2;
-use crate::image::{Access, Allocation, BlockFile as _, CreateOptions, Disk, Format, qcow2, vhd};
+use crate::backend::file::new_file::{Existing, NewFile, Released, folder_of};
+use crate::backend::file::{HostFile, ParentFolders};
+use crate::image::{Access, Format};
 use crate::limits::MAX_CHAIN_DEPTH;
-use crate::settings::lun::LunSettings;
 use crate::store::lun_folder::relocation::{self, Gone};
 use crate::store::lun_folder::{StoredState, beside};
 use crate::store::snapshots::refuse_pending;
 use crate::store::{LunFolder, StateLocation};
 use crate::volume::change::destination::Destination;
 use crate::volume::change::snapshots::replace::{claim_record, keep_epoch};
-use crate::volume::create::child;
+use crate::volume::create::new_image::{Extras, settings};
 use crate::volume::error::VolumeError;
-use crate::volume::host::environment;
+use crate::volume::formats;
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::PreparedLun;
+use crate::volume::owner::Owner;
 use crate::volume::rules::dependents::Dependents;
-use crate::volume::{error, formats};
 
 /// A served disk.
 #[derive(Clone, Serialize, Deserialize)]
@@ -55,44 +54,6 @@ pub struct ServedDisk {
     pub layout: Option<Layout>,
 }
 
-/// What a restored image must have in common with the image that it replaces.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "schemas", derive(schemars::JsonSchema))]
-pub struct Layout {
-    /// `vhdx`, `vhd`, `raw` or `qcow2`.
-    #[cfg_attr(feature = "schemas", schemars(with = "String", extend("enum" = ["vhdx", "vhd", "raw", "qcow2"])))]
-    pub format: Format,
-    /// The disk's size in bytes.
-    pub size: u64,
-    /// The logical block size in bytes.
-    pub logical_block: u32,
-    /// Whether the file has all its space allocated.
-    pub fixed: bool,
-    /// The image's parents, the nearest first.
-    pub parents: Vec<PathBuf>,
-}
-
-impl Layout {
-    /// Does not block.
-    pub fn of_lun(lun: &PreparedLun, parents: &ParentFolders) -> Option<Self> {
-        let image = lun.image().clone();
-        image.file.filter(|file| !file.is_device() && image.spec.path == *lun.path)?;
-        Some(Self::of(&*lun.disk, image.format.known()?, &golden::files_of(lun, parents)))
-    }
-
-    fn of(disk: &dyn Disk, format: Format, chain: &[Arc<HostFile>]) -> Self {
-        let geometry = disk.geometry();
-        Self {
-            format,
-            size: geometry.size,
-            logical_block: geometry.logical_block,
-            fixed: !geometry.thin && matches!(format, Format::Vhd | Format::Vhdx),
-            parents: chain.iter().skip(1).map(|file| file.path().into()).collect(),
-        }
-    }
-}
-
 /// The server's part: replaces the LUN's image with the temporary file `file`. Initiators' commands must be
 /// refused meanwhile.
 pub fn install(
@@ -102,6 +63,10 @@ pub fn install(
     layout: &Layout,
 ) -> Result<(), VolumeError> {
     let new = NewFile::adopt(file, &lun.path)?;
+    let original = lun.image().file.clone();
+    if let Some(original) = original {
+        Extras::of(&original, layout.format, layout.size).store(&new.file())?;
+    }
     let new = Destination::open(new, layout.format, layout.logical_block, parents)?;
     keep_epoch(&**new.disk(), claim_record(&*lun.disk)?)?;
     new.substitute(lun, parents)
@@ -174,7 +139,7 @@ impl<'a> Choice<'a> {
         number.map(|number| directory.backup(number)).transpose()?;
         Err(match namesake {
             Some(earlier) if earlier.path.as_ref() == Some(&image) => BackupError::Taken(image),
-            Some(earlier) => BackupError::OtherDisk { name: name.into(), earlier: file_name_of(earlier) },
+            Some(earlier) => BackupError::OtherDisk { name: name.into(), earlier: earlier.file_name() },
             None => restore::no_lun(directory, number, name),
         })
     }
@@ -197,7 +162,7 @@ impl<'a> Choice<'a> {
             }
             (_, Some(disk)) => Err(BackupError::Moved { lun, now: disk.path.clone() }),
             (Some(None), None) => Ok(self),
-            (None, None) => Err(BackupError::Unplaced { lun, file: file_name_of(self.lun) }),
+            (None, None) => Err(BackupError::Unplaced { lun, file: self.lun.file_name() }),
         }
     }
 
@@ -235,17 +200,13 @@ impl<'a> Choice<'a> {
     }
 
     /// Writes the file that is to replace the served image, and unlocks it for the server.
-    pub fn prepare(
-        &self,
-        served: &ServedDisk,
-        observer: Observer<'_>,
-    ) -> Result<tempfile::TempPath, BackupError> {
+    pub fn prepare(&self, served: &ServedDisk, observer: Observer<'_>) -> Result<Released, BackupError> {
         let layout = served.layout.as_ref().ok_or_else(|| self.not_a_file())?;
         if !served.path.exists() {
             return Err(BackupError::Unlinked { lun: served.lun.clone(), path: served.path.clone() });
         }
-        let (new, _) = self.build(&served.path, layout, observer)?;
-        new.release().map_err(at(&served.path))
+        let rebuilt = self.build(&served.path, layout, true, observer)?;
+        rebuilt.image.into_file().release().map_err(at(&served.path))
     }
 
     fn source(&self) -> PathBuf {
@@ -256,13 +217,14 @@ impl<'a> Choice<'a> {
         BackupError::NotAFile { lun: self.lun.disk.lun.clone(), saved: self.source() }
     }
 
-    /// Writes the LUN to a new file for `path`. The callback reopens it.
+    /// Writes the LUN to a new file for `path`. With `is_present`, it is like the image that is there now.
     fn build(
         &self,
         path: &Path,
         layout: &Layout,
+        is_present: bool,
         observer: Observer<'_>,
-    ) -> Result<(NewFile, Reopen), BackupError> {
+    ) -> Result<Rebuilt, BackupError> {
         let (shape, number) = (self.lun.disk.shape(), self.backup.number);
         if shape.logical_block != layout.logical_block {
             return Err(BackupError::BlockSize { path: path.into(), saved: shape.logical_block });
@@ -271,18 +233,10 @@ impl<'a> Choice<'a> {
             .lun(self.directory, self.backup, self.lun)
             .map_err(restore::unusable(number))?;
         // A disk that has grown keeps its size, as in a revert.
-        let size = shape.size.max(layout.size);
-        let parents = Arc::<ParentFolders>::default();
-        layout.parents.iter().for_each(|parent| parents.allow_golden(parent));
-        let new = create(path, Shape { size, ..shape }, layout, &parents).map_err(named)?;
-        let (file, layout_now) = (new.file(), layout.clone());
-        let open: Reopen = Box::new(move || open(&file, &layout_now, &parents).map_err(named));
-        let (saved, disk) = (image::open(&self.source())?, open()?);
-        let old = (!layout.parents.is_empty()).then_some(&*disk);
-        image::write((&*disk, &new.file()), old, false, observer, &mut |it| {
-            Ok(it.copy(&*saved.disk, 0..size)?)
-        })?;
-        Ok((new, open))
+        let shape = Shape { size: shape.size.max(layout.size), ..shape };
+        let rebuilt = Rebuilt::create(path, shape, layout, is_present, observer)?;
+        rebuilt.fill(&*image::open(&self.source())?.disk, observer)?;
+        Ok(rebuilt)
     }
 
     /// Restores a disk that no server has open. `fencing` applies only if its state is gone too.
@@ -315,8 +269,11 @@ impl<'a> Choice<'a> {
         let present = old.as_ref().and_then(|file| self.inspect(file, format));
         let layout = present.as_ref().map_or_else(|| self.layout_for(&path, format), |it| it.0.clone());
         let former_parent = self.former_parent(&layout).filter(|_| present.is_none());
-        let (new, open) = self.build(&path, &layout, observer)?;
-        let disk = open()?;
+        let rebuilt = self.build(&path, &layout, present.is_some(), observer)?;
+        if let Some(old) = old.as_ref().filter(|_| present.is_some()) {
+            Extras::of(old, format, layout.size).store(&rebuilt.image.file()).map_err(named)?;
+        }
+        let disk = rebuilt.open()?;
         let kept = match present {
             Some((_, record)) => keep_epoch(&*disk, record).and_then(|()| disk.close()),
             None if restore::has_record_in_area(&self.lun.disk) => disk.close(),
@@ -325,11 +282,21 @@ impl<'a> Choice<'a> {
             }
         };
         kept.map_err(at(&path))?;
-        let image = formats::record(format, &new.file()).map_err(at(&path))?;
-        let _locked = new.file();
-        state.replace_content()?;
-        new.commit(if old.is_some() { Existing::Replace } else { Existing::Keep }).map_err(named)?;
-        state.keep_image(&image)?;
+        let new = rebuilt.image.into_file();
+        let file = new.file();
+        let image = formats::record(format, &file).map_err(at(&path))?;
+        let owner = Owner::of(&state.folder);
+        if old.is_none() {
+            give(owner, &file);
+        }
+        let install = || {
+            state.replace_content()?;
+            new.commit(if old.is_some() { Existing::Replace } else { Existing::Keep }).map_err(named)?;
+            state.keep_image(&image).map_err(BackupError::from)
+        };
+        let installed = install();
+        owner.give_folder(&state.folder);
+        installed?;
         Ok(Placed { path, is_recreated: false, former_parent })
     }
 
@@ -370,7 +337,7 @@ impl<'a> Choice<'a> {
         let OpenImage { disk, .. } =
             images::open_file(&spec, file.clone(), Access::ReadOnly, &parents).ok()?;
         Some((
-            Layout::of(&*disk, format, &parents.files.chain(file, MAX_CHAIN_DEPTH)),
+            Layout::of(disk.geometry(), format, &parents.files.chain(file, MAX_CHAIN_DEPTH)),
             claim_record(&*disk).ok()?,
         ))
     }
@@ -391,6 +358,7 @@ impl<'a> Choice<'a> {
             size,
             logical_block,
             fixed: false,
+            block_size: None,
             parents: Vec::from_iter(self.golden().filter(is_usable)),
         }
     }
@@ -417,75 +385,41 @@ impl<'a> Choice<'a> {
         if path.exists() || StoredState::at(&beside(path)).is_some() {
             return Err(BackupError::Taken(path.into()));
         }
-        let (new, open) = self.build(path, layout, observer)?;
+        let rebuilt = self.build(path, layout, false, observer)?;
+        let owner = self.owner_of_lab(path);
         relocation::release_name(&StateLocation::BesideImage, path)?;
-        let (file, gap) = (new.file(), restore::epoch_gap(self.directory, self.backup)?);
+        let file = rebuilt.image.file();
+        let gap = restore::epoch_gap(self.directory, self.backup)?;
         let saved = image::open(&self.source())?;
         let temporary = file.current_path().unwrap_or_default();
-        restore::revive(&self.lun.disk, &saved, (&file, &temporary, &*open), path, (fencing, gap))?;
+        restore::revive(
+            &self.lun.disk,
+            &saved,
+            (&file, &temporary, &|| rebuilt.open()),
+            path,
+            (fencing, gap),
+        )?;
         let image = formats::record(layout.format, &file).map_err(at(path))?;
         StoredState::at(&beside(path)).map_or(Ok(()), |state| state.keep_image(&image))?;
-        new.commit(Existing::Keep).map_err(named)
+        owner.give_folder(&beside(path));
+        give(owner, &file);
+        rebuilt.image.into_file().commit(Existing::Keep).map_err(named)
     }
-}
 
-fn file_name_of(lun: &SavedLun) -> String {
-    let name = lun.path.as_deref().and_then(Path::file_name);
-    name.map_or_else(|| format!("{}.vhdx", lun.disk.name), |name| name.to_string_lossy().into_owned())
-}
-
-/// Opens a new image for writing.
-type Reopen = Box<dyn Fn() -> Result<Arc<dyn Disk>, BackupError>>;
-
-fn settings(path: &Path, format: Format, logical_block: u32) -> LunSettings {
-    LunSettings { format: Some(format.into()), block_size: Some(logical_block), ..LunSettings::of(path) }
-}
-
-/// Creates an empty image with `layout`, under a temporary name beside `path`.
-fn create(
-    path: &Path,
-    shape: Shape,
-    layout: &Layout,
-    parents: &Arc<ParentFolders>,
-) -> Result<NewFile, VolumeError> {
-    let Layout { format, fixed, .. } = *layout;
-    if let (Format::Vhd | Format::Vhdx, Some(parent)) = (format, layout.parents.first()) {
-        let (like, checksum) = ((Some(shape.size), None), (vhd::Checksum::Now, &(|| false) as _));
-        return Ok(child::build(path, format, parent, like, parents, Existing::Replace, checksum)?.1);
-    }
-    let new = NewFile::beside(path)?;
-    let file = new.file();
-    if format == Format::Qcow2 {
-        create_qcow2(&*file, shape.size).map_err(error::at(path))?;
-        if !layout.parents.is_empty() {
-            let old = host_children::unlocked(path).map_err(error::at(path))?;
-            qcow2::copy_backing(&*old, &*file).map_err(error::at(path))?;
+    /// Who will serve a disk that is recreated at `path`: the owner of the lab's other disks, or of its directory.
+    fn owner_of_lab(&self, path: &Path) -> Owner {
+        let mut signs = vec![beside(path)];
+        // In a copy of the lab, the recorded paths lead to the original.
+        if self.lun.path.as_deref().map(folder_of) == Some(folder_of(path)) {
+            signs.extend(self.backup.luns.iter().map(|lun| lun.disk.state_directory.clone()));
         }
-    } else {
-        let options = CreateOptions {
-            logical_sector: (format == Format::Vhdx).then_some(shape.logical_block),
-            physical_sector: (format == Format::Vhdx).then_some(shape.physical_block),
-            allocation: if fixed { Allocation::Fixed } else { Allocation::Dynamic },
-            ..CreateOptions::dynamic(shape.size)
-        };
-        format.create(&*file, &options, &*environment()).map_err(error::at(path))?;
+        signs.push(folder_of(path).into());
+        Owner::of_first(&signs)
     }
-    Ok(new)
 }
 
-/// Opens a new image for writing, without the sidecar that belongs to the image that it replaces.
-fn open(
-    file: &Arc<HostFile>,
-    layout: &Layout,
-    parents: &Arc<ParentFolders>,
-) -> Result<Arc<dyn Disk>, VolumeError> {
-    let (path, format) = (file.path(), layout.format);
-    if matches!(format, Format::Vhd | Format::Vhdx) {
-        let lineage = parents.lineage(file).map_err(error::at(path))?;
-        return format
-            .open_in(file.clone(), Access::ReadWrite, &environment(), &lineage)
-            .map_err(error::at(path));
+fn give(owner: Owner, file: &HostFile) {
+    if let Some(descriptor) = file.descriptor().upgrade() {
+        owner.give_file(&descriptor, file.path());
     }
-    let spec = settings(path, format, layout.logical_block).image();
-    Ok(images::open_file(&spec, file.clone(), Access::ReadWrite, parents)?.disk)
 }

@@ -6,16 +6,19 @@ use std::path::{Path, PathBuf};
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
+use toml_edit::DocumentMut;
 
-use super::error::{BackupError, at, damaged};
+use super::config;
+use super::error::{BackupError, at, damaged, named};
 use super::model::{SavedConfig, SavedDisk};
 use crate::image::Format;
 use crate::limits::BACKUP_MANIFEST_LEN_MAX;
 use crate::store::StoreError;
 use crate::store::record::{self, Fault, Record};
 
-/// Maximum number of characters of an image's name that are used in a backup's file names.
+/// The most characters and bytes of an image's name that are used in a backup's file names.
 const NAME_LEN_MAX: usize = 100;
+const NAME_BYTES_MAX: usize = 200;
 
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -24,8 +27,12 @@ pub struct Manifest {
     /// Seconds since 1970.
     pub created: u64,
     pub config: SavedConfig,
+    /// The backup has been removed if this is empty.
     pub luns: Vec<SavedLun>,
-    /// The golden images of `luns` and of each other, the oldest ancestor first. Backups share their files.
+    /// Images that `prune` has removed from the backup, but that are still the parents of others.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub layers: Vec<SavedLun>,
+    /// The golden images of those and of each other, the oldest ancestor first. Backups share their files.
     #[serde(default)]
     pub goldens: Vec<SavedGolden>,
 }
@@ -51,8 +58,10 @@ pub struct SavedLun {
     pub golden: Option<String>,
     pub base: Option<u64>,
     pub(super) file: Checksum,
-    /// The checksum of the file without `base` with which `prune` is replacing `file`.
+    /// The checksum of the file without `base` with which the `prune` of 0.2.0 was replacing `file`.
     pub(super) replacement: Option<Checksum>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) merge: Option<Merge>,
     /// Version 1 names a snapshot on the server.
     #[serde(rename = "layer", default, skip_serializing)]
     pub(super) _layer: Option<IgnoredAny>,
@@ -74,6 +83,19 @@ pub struct SavedGolden {
     pub(super) base: Option<Base>,
     pub(super) file: Checksum,
     pub(super) replacement: Option<Checksum>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) merge: Option<Merge>,
+}
+
+/// Marks an image that `prune` is merging with the layers below it. Their files then match no checksum, and those
+/// that have been merged are gone.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Merge {
+    /// The backup that has the lowest of those layers.
+    pub(super) down_to: u64,
+    /// The [digest](super::checksum::of_content) of the disk, which no step of the merge changes.
+    pub(super) digest: String,
 }
 
 /// The image of a LUN in an earlier backup.
@@ -91,6 +113,14 @@ pub struct Shape {
     pub size: u64,
     pub(super) logical_block: u32,
     pub(super) physical_block: u32,
+}
+
+impl SavedLun {
+    /// The name of its image on the server.
+    pub(super) fn file_name(&self) -> String {
+        let name = self.path.as_deref().and_then(Path::file_name);
+        name.map_or_else(|| format!("{}.vhdx", self.disk.name), |name| name.to_string_lossy().into_owned())
+    }
 }
 
 impl SavedDisk {
@@ -128,11 +158,15 @@ impl<'a> Image<'a> {
         }
     }
 
-    /// The checksums of its file and of the replacement.
-    pub(super) const fn checksums(self) -> (&'a Checksum, Option<&'a Checksum>) {
+    pub(super) const fn checksum(self) -> &'a Checksum {
         match self {
-            Self::Lun(SavedLun { file, replacement, .. })
-            | Self::Golden(SavedGolden { file, replacement, .. }) => (file, replacement.as_ref()),
+            Self::Lun(SavedLun { file, .. }) | Self::Golden(SavedGolden { file, .. }) => file,
+        }
+    }
+
+    pub(super) const fn merge(self) -> Option<&'a Merge> {
+        match self {
+            Self::Lun(SavedLun { merge, .. }) | Self::Golden(SavedGolden { merge, .. }) => merge.as_ref(),
         }
     }
 }
@@ -164,6 +198,24 @@ impl Manifest {
         self.luns.iter().find(|lun| lun.disk.state.naa == naa)
     }
 
+    /// The image of the LUN `naa`, even if it is only a layer.
+    pub(super) fn image_of(&self, naa: &str) -> Option<&SavedLun> {
+        self.luns.iter().chain(&self.layers).find(|lun| lun.disk.state.naa == naa)
+    }
+
+    /// Removes from the configuration the LUNs that the backup lacks.
+    pub(super) fn restrict_config(&mut self) -> Result<(), BackupError> {
+        let mut document: DocumentMut = self.config.text.parse().map_err(named)?;
+        config::keep_only(&mut document, &Vec::from_iter(self.luns.iter().map(|lun| &lun.disk)));
+        self.config.text = document.to_string();
+        Ok(())
+    }
+
+    /// Whether it is a backup, and does not only list layers.
+    pub const fn is_backup(&self) -> bool {
+        !self.luns.is_empty()
+    }
+
     pub(super) fn golden(&self, id: &str) -> Option<&SavedGolden> {
         self.goldens.iter().find(|golden| golden.id == id)
     }
@@ -177,10 +229,7 @@ impl Manifest {
     }
 
     /// The golden images `ids` and those that they are cloned from, the oldest ancestor first.
-    pub(super) fn goldens_of<'a>(
-        &'a self,
-        ids: impl IntoIterator<Item = &'a String>,
-    ) -> Vec<&'a SavedGolden> {
+    pub fn goldens_of<'a>(&'a self, ids: impl IntoIterator<Item = &'a String>) -> Vec<&'a SavedGolden> {
         let mut wanted = Vec::from_iter(ids);
         for golden in self.goldens.iter().rev() {
             if wanted.contains(&&golden.id) {
@@ -190,9 +239,9 @@ impl Manifest {
         self.goldens.iter().filter(|golden| wanted.contains(&&golden.id)).collect()
     }
 
-    /// Its golden images and LUNs. Each comes after its parent.
+    /// Its golden images, LUNs and layers. Each comes after its parent.
     pub(super) fn images(&self) -> impl Iterator<Item = Image<'_>> {
-        self.goldens.iter().map(Image::Golden).chain(self.luns.iter().map(Image::Lun))
+        self.goldens.iter().map(Image::Golden).chain(self.luns.iter().chain(&self.layers).map(Image::Lun))
     }
 
     pub(super) fn load(path: &Path, number: u64) -> Result<Self, BackupError> {
@@ -229,11 +278,18 @@ fn is_name(text: &str) -> bool {
 /// What the image at `path` is called in the file names of a backup.
 pub fn name_for(path: &Path) -> String {
     let stem = path.file_stem().unwrap_or_default().to_string_lossy();
-    stem.chars().take(NAME_LEN_MAX).map(|own| if is_name_character(own) { own } else { '_' }).collect()
+    let safe = stem.chars().take(NAME_LEN_MAX).map(|own| if is_name_character(own) { own } else { '_' });
+    let mut name = String::from_iter(safe);
+    name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
+    name
 }
 
-const fn is_name_character(character: char) -> bool {
-    character.is_ascii_alphanumeric() || matches!(character, '-' | '_')
+fn is_name_character(character: char) -> bool {
+    if character.is_ascii() {
+        character.is_ascii_alphanumeric() || matches!(character, '-' | '_')
+    } else {
+        !character.is_control() && !character.is_whitespace()
+    }
 }
 
 /// Loads a record, which may be larger than a state file.

@@ -1,5 +1,6 @@
 //! Requests and responses of the backup routes.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,17 @@ pub struct Captured {
     pub notes: Vec<String>,
     /// For each selected LUN that has data and is missing from `luns`, why.
     pub skipped: Vec<String>,
+    pub lab: Lab,
+}
+
+/// All that the server has, whatever is selected. It shows which disks of earlier backups have been deleted.
+#[derive(Serialize, Deserialize)]
+pub struct Lab {
+    pub targets: BTreeSet<String>,
+    /// The stored NAA designators of the served disks.
+    pub served: BTreeSet<String>,
+    /// The LUNs that are configured but could not be opened, as `TARGET/NUMBER`.
+    pub failed: BTreeSet<String>,
 }
 
 #[derive(Serialize, Deserialize)]

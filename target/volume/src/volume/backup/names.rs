@@ -15,8 +15,8 @@ pub(super) fn is_target(name: &str, target: &str) -> bool {
 }
 
 /// The canonical path of `name`, which need not exist.
-pub(super) fn as_path(name: &str) -> PathBuf {
-    let path = Path::new(name);
+pub(super) fn as_path(name: impl AsRef<Path>) -> PathBuf {
+    let path = name.as_ref();
     let in_folder = || Some(folder_of(path).canonicalize().ok()?.join(path.file_name()?));
     path.canonicalize().ok().or_else(in_folder).unwrap_or_else(|| path.into())
 }

@@ -1,234 +1,295 @@
-//! Removes backups. A kept image whose parent is to be removed is first replaced by a copy that has no parent
-//! but its golden image. The copy has the same identity, so the image's children stay valid.
+//! Removes backups.
+//!
+//! An image that a remaining backup still reads stays as a *layer*. [`layers`] then merges it with its child, which
+//! frees what the child has overwritten. The remaining backups are complete after every step.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::num::NonZeroUsize;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::path::PathBuf;
 
-use super::Observer;
-use super::batches::batches;
-use super::directory::{Directory, Link, partial};
+use jiff::tz::TimeZone;
+use serde::Serialize;
+
+use super::directory::Directory;
 use super::error::{BackupError, at, named};
-use super::image::{self, NewImage};
-use super::manifest::{Checksum, Image, Manifest};
+use super::manifest::{Image, Manifest, SavedLun};
+use super::retention::{self, Entry, Policy, Reason};
 use super::verify::Checker;
+use super::{Observer, files, layers};
 use crate::backend::file::{HostFile, HostFileError, host_children};
-use crate::image::{Access, BlockFile, Format};
-use crate::volume::host::environment;
-use crate::volume::parallel::parallel_map;
+use crate::image::{Access, Format};
 use crate::volume::rules::dependents::Dependents;
 
 /// Which backups to remove.
 pub enum Choice<'a> {
-    /// Remove a backup if each of its LUNs has at least this many newer backups.
-    Keep(NonZeroUsize),
+    Keep(Policy),
     Remove(&'a [u64]),
 }
 
-/// The numbers of the backups that `choice` removes.
-pub fn select(directory: &Directory, choice: &Choice<'_>) -> Result<BTreeSet<u64>, BackupError> {
-    let keep = match choice {
-        Choice::Keep(keep) => keep.get(),
-        Choice::Remove(numbers) => {
-            return match numbers.iter().find(|number| !directory.backups.contains_key(number)) {
-                Some(number) => {
-                    Err(BackupError::Absent { path: directory.path.clone(), number: Some(*number) })
-                }
-                None => Ok(numbers.iter().copied().collect()),
-            };
-        }
-    };
-    let (mut seen, mut removed) = (BTreeMap::<&str, usize>::new(), BTreeSet::new());
-    for backup in directory.intact() {
-        backup.luns.iter().for_each(|lun| *seen.entry(&lun.disk.state.naa).or_default() += 1);
-        if backup.luns.iter().all(|lun| seen.get(&*lun.disk.state.naa).is_some_and(|count| *count > keep)) {
-            removed.insert(backup.number);
-        }
-    }
-    Ok(removed)
+/// What `prune` removes and keeps.
+#[derive(Default, Serialize)]
+pub struct Plan {
+    pub removed: BTreeSet<u64>,
+    /// The backups that a rule keeps, the oldest first.
+    pub kept: Vec<Kept>,
+    /// Remarks for the user.
+    pub notes: Vec<String>,
+    /// The designators of the disks that stay in each backup that loses others.
+    #[serde(skip)]
+    reduced: BTreeMap<u64, BTreeSet<String>>,
 }
 
-/// Removes the backups that `choice` selects, and returns their numbers. The remaining backups are complete
-/// after every step.
+#[derive(Serialize)]
+pub struct Kept {
+    pub number: u64,
+    pub created: u64,
+    pub reasons: BTreeSet<Reason>,
+    /// The images for which it is kept. Empty if it is kept for every disk that has not been deleted.
+    pub only_for: Vec<String>,
+}
+
+impl Plan {
+    /// Changes nothing.
+    pub fn of(directory: &Directory, choice: &Choice<'_>) -> Result<Self, BackupError> {
+        let numbers = match choice {
+            Choice::Keep(policy) => return Ok(Self::by_rules(directory, policy)),
+            Choice::Remove(numbers) => numbers,
+        };
+        let mut plan = Self { removed: numbers.iter().copied().collect(), ..Self::default() };
+        for &number in &plan.removed {
+            match directory.backups().find(|(own, _)| *own == number) {
+                None => {
+                    return Err(BackupError::Absent { path: directory.path.clone(), number: Some(number) });
+                }
+                Some((_, Ok(_))) => {}
+                Some((_, Err(_))) => plan.notes.push(format!(
+                    "the manifest of backup {number} cannot be read, so its images stay; delete the files \
+                     {number}-*.vhdx that belong to it"
+                )),
+            }
+        }
+        Ok(plan)
+    }
+
+    fn by_rules(directory: &Directory, policy: &Policy) -> Self {
+        let backups = Vec::from_iter(directory.intact().filter(|manifest| manifest.is_backup()));
+        let mut entries = Vec::new();
+        for backup in &backups {
+            let disks = backup.luns.iter().map(|lun| &*lun.disk.state.naa).collect();
+            entries.push(Entry { number: backup.number, created: backup.created, disks });
+        }
+        let deleted = &directory.history.deleted;
+        let verdicts = retention::decide(&entries, deleted, policy, &TimeZone::system());
+        let mut plan = Self::default();
+        for backup in backups.into_iter().rev() {
+            let number = backup.number;
+            let Some(verdict) = verdicts.get(&number) else {
+                plan.removed.insert(number);
+                continue;
+            };
+            let is_reason = |lun: &&SavedLun| verdict.disks.contains(&*lun.disk.state.naa);
+            let is_for_all = verdict.is_whole()
+                && backup.luns.iter().all(|lun| is_reason(&lun) || deleted.contains_key(&lun.disk.state.naa));
+            let only_for = backup.luns.iter().filter(|lun| !is_for_all && is_reason(lun));
+            let only_for = only_for.map(SavedLun::file_name).collect();
+            plan.kept.push(Kept {
+                number,
+                created: backup.created,
+                reasons: verdict.reasons.clone(),
+                only_for,
+            });
+            if !verdict.is_whole() && verdict.disks.len() < backup.luns.len() {
+                plan.reduced.insert(number, verdict.disks.iter().map(|naa| (*naa).to_owned()).collect());
+            }
+        }
+        plan
+    }
+
+    fn keeps(&self, number: u64, lun: &SavedLun) -> bool {
+        !self.removed.contains(&number)
+            && self.reduced.get(&number).is_none_or(|disks| disks.contains(&lun.disk.state.naa))
+    }
+
+    fn changes(&self, number: u64) -> bool {
+        self.removed.contains(&number) || self.reduced.contains_key(&number)
+    }
+}
+
+/// Removes the backups that `choice` selects.
 pub fn prune(
     directory: &mut Directory,
     choice: &Choice<'_>,
     observer: Observer<'_>,
-) -> Result<BTreeSet<u64>, BackupError> {
-    let removed = select(directory, choice)?;
-    check_unused(directory, &removed)?;
-    let loses_base = |image: Image<'_>| image.base().is_some_and(|(base, _)| removed.contains(&base));
-    let kept: Vec<_> =
-        directory.intact().filter(|backup| !removed.contains(&backup.number)).cloned().collect();
-    // Verify the kept backups first. Old backups may be removed only if the newer ones are intact, and
-    // flattening a damaged image would give it a valid checksum.
-    let is_by_age = matches!(choice, Choice::Keep(_)) && !removed.is_empty();
-    let (mut checker, mut needed) = (Checker::new(observer), BTreeSet::new());
-    for backup in kept.iter().filter(|backup| is_by_age || backup.images().any(loses_base)) {
-        checker.backup(directory, backup.number).map_err(|error| match error {
-            BackupError::Interrupted | BackupError::Unchecked(_) => error,
-            error => BackupError::KeptIsDamaged { number: backup.number, source: Box::new(error) },
-        })?;
-        for image in backup.images() {
-            needed.extend(directory.chain(backup, image)?.iter().map(|link| link.number));
+) -> Result<Plan, BackupError> {
+    let mut plan = Plan::of(directory, choice)?;
+    let mut checker = Checker::new(observer);
+    check_readable(directory, &plan)?;
+    check_unused(directory, &plan)?;
+    check_kept(directory, &plan, matches!(choice, Choice::Keep(_)), &mut checker)?;
+    let mut work = || {
+        sweep(directory, &plan)?;
+        // A merge can make room for another, or finish what has stood in its way.
+        loop {
+            let before = count_layers(directory);
+            let notes = layers::merge_all(directory, &mut checker, observer)?;
+            sweep(directory, &Plan::default())?;
+            if count_layers(directory) == before {
+                return Ok::<_, BackupError>(notes);
+            }
         }
-    }
-    // A backup that holds a parent image for one LUN must stay restorable for all of its LUNs, so also mark
-    // every backup that it is based on as needed.
-    for backup in directory.intact() {
-        if needed.contains(&backup.number) {
-            needed.extend(backup.images().filter_map(|image| Some(image.base()?.0)));
-        }
-    }
-    // Free space first by removing the backups that no kept backup needs. Children are removed before their
-    // parents.
-    let (later, first): (Vec<u64>, Vec<u64>) =
-        removed.iter().rev().partition(|number| needed.contains(number));
-    directory.remove(&first)?;
-    for number in kept.iter().rev().map(|backup| backup.number) {
-        // Read the manifest anew, as detaching a golden image changes all that list it.
-        let backup = directory.backup(number)?.clone();
-        let images = backup.images().filter(|image| loses_base(*image));
-        for batch in batches(directory, &backup, images, |image| *image)? {
-            detach(directory, &backup, batch, observer).inspect_err(|_| drop(directory.remove_garbage()))?;
-        }
-    }
-    directory.remove(&later)?;
-    Ok(removed)
+    };
+    let notes = work().inspect_err(|_| drop(directory.remove_garbage()))?;
+    plan.notes.extend(notes);
+    Ok(plan)
 }
 
-/// Checks that nothing uses the images of the `removed` backups, except other backups in this directory.
-fn check_unused(directory: &Directory, removed: &BTreeSet<u64>) -> Result<(), BackupError> {
-    let Some(oldest) = removed.first() else { return Ok(()) };
-    // A kept backup with an unreadable manifest may be based on any earlier backup.
-    for (number, manifest) in
-        directory.backups.range(oldest..).filter(|(number, _)| !removed.contains(number))
-    {
-        if let Err(reason) = manifest {
-            let source = Box::new(BackupError::Named(reason.clone().into()));
-            return Err(BackupError::KeptIsDamaged { number: *number, source });
+fn count_layers(directory: &Directory) -> usize {
+    directory.intact().map(|manifest| manifest.layers.len()).sum()
+}
+
+/// A kept backup with an unreadable manifest may be based on any earlier one.
+fn check_readable(directory: &Directory, plan: &Plan) -> Result<(), BackupError> {
+    let mut is_after_change = false;
+    for (&number, manifest) in &directory.manifests {
+        match manifest {
+            _ if plan.changes(number) => is_after_change = true,
+            Ok(manifest) => is_after_change |= !manifest.layers.is_empty(),
+            Err(reason) if is_after_change => {
+                let source = Box::new(BackupError::Named(reason.clone().into()));
+                return Err(BackupError::KeptIsDamaged { number, source });
+            }
+            Err(_) => {}
         }
     }
-    let mut is_kept = BTreeMap::new();
-    is_kept.extend(directory.images()?.into_iter().map(|(number, path)| (path, !removed.contains(&number))));
-    for backup in directory.intact() {
-        for golden in &backup.goldens {
-            *is_kept.entry(directory.golden_path(&golden.id)).or_default() |=
-                !removed.contains(&backup.number);
+    Ok(())
+}
+
+/// Checks that nothing uses the images that are to be removed, except other backups in this directory.
+fn check_unused(directory: &Directory, plan: &Plan) -> Result<(), BackupError> {
+    let mut is_kept = BTreeMap::<PathBuf, bool>::new();
+    for manifest in directory.intact() {
+        let kept = Vec::from_iter(manifest.luns.iter().filter(|lun| plan.keeps(manifest.number, lun)));
+        let goldens = manifest.goldens_of(kept.iter().filter_map(|lun| lun.golden.as_ref()));
+        for image in manifest.images() {
+            *is_kept.entry(directory.path_of(manifest, image)).or_default() |= match image {
+                Image::Lun(lun) => plan.keeps(manifest.number, lun),
+                Image::Golden(golden) => {
+                    !plan.changes(manifest.number) || goldens.iter().any(|kept| kept.id == golden.id)
+                }
+            };
         }
     }
-    let (own, mut dependents) = (Vec::from_iter(is_kept.keys().cloned()), Dependents::default());
+    let own = Vec::from_iter(is_kept.keys().cloned());
+    let needed = needed_files(directory, plan);
+    let mut dependents = Dependents::default();
     for (path, _) in is_kept.iter().filter(|(_, is_kept)| !**is_kept) {
-        // Skip the checks for a damaged image, since no child image could use it as a parent.
+        // No child could use a damaged image as its parent.
         let Ok(id) = host_children::identity_at(path, Format::Vhdx) else { continue };
         let children = dependents.protect_children(path, Format::Vhdx, id, &own);
         children.map_err(|error| error.against_removal().about("nothing was removed")).map_err(at(path))?;
-        if let Err(in_use @ HostFileError::InUse { .. }) = HostFile::open(path, Access::ReadWrite) {
+        // A needed image stays as a layer for as long as it is open.
+        if !needed.contains(path)
+            && let Err(in_use @ HostFileError::InUse { .. }) = HostFile::open(path, Access::ReadWrite)
+        {
             return Err(named(in_use));
         }
     }
     Ok(())
 }
 
-/// Replaces the files of `images` with ones that need no other backup. Meanwhile, the manifests hold the checksums
-/// of both files.
-fn detach(
-    directory: &mut Directory,
-    backup: &Manifest,
-    images: Vec<Image<'_>>,
-    observer: Observer<'_>,
+/// Verifies the backups that stay: all if rules remove old ones, and otherwise those that lose a parent.
+fn check_kept(
+    directory: &Directory,
+    plan: &Plan,
+    is_by_rules: bool,
+    checker: &mut Checker<'_>,
 ) -> Result<(), BackupError> {
-    let built = parallel_map(images, |image| {
-        let path = directory.path_of(backup, image);
-        let chain = directory.chain(directory.backup(backup.number)?, image)?;
-        let golden = image.golden().map(|id| directory.golden_path(id));
-        // An interrupted `prune` may have replaced the file already.
-        if chain.get(1).map(|parent| &parent.path) == golden.as_ref() {
-            return Ok(Replacement { image, checksum: chain[0].checksum.clone(), pending: None });
+    let checks_all = is_by_rules && !(plan.removed.is_empty() && plan.reduced.is_empty());
+    let loses_base = |image: Image<'_>| image.base().is_some_and(|(base, _)| plan.changes(base));
+    for backup in directory.intact().filter(|backup| checks_all || backup.images().any(loses_base)) {
+        for lun in backup.luns.iter().filter(|lun| plan.keeps(backup.number, lun)) {
+            checker.lun(directory, backup, lun).map_err(|error| match error {
+                BackupError::Interrupted | BackupError::Unchecked(_) => error,
+                error => BackupError::KeptIsDamaged { number: backup.number, source: Box::new(error) },
+            })?;
         }
-        let root = golden.as_ref().unwrap_or(&chain[chain.len() - 1].path);
-        Ok(Replacement {
-            image,
-            checksum: rebuild(&path, image, &chain, root, observer)?,
-            pending: Some(path),
-        })
-    });
-    let mut new = built.into_iter().collect::<Result<Vec<_>, BackupError>>()?;
-    record(directory, backup.number, &new)?;
-    for path in new.iter_mut().filter_map(|it| it.pending.take()) {
-        fs::rename(partial(&path), &path).map_err(at(&path))?;
-    }
-    directory.sync()?;
-    record(directory, backup.number, &new)
-}
-
-/// The new file of an image.
-struct Replacement<'a> {
-    image: Image<'a>,
-    checksum: Checksum,
-    /// The image's path, until the new file has it.
-    pending: Option<PathBuf>,
-}
-
-/// Writes the checksums of the `new` files of backup `number` to each manifest that lists their images.
-fn record(directory: &mut Directory, number: u64, new: &[Replacement<'_>]) -> Result<(), BackupError> {
-    let lists = |backup: &Manifest, image| match image {
-        Image::Lun(_) => backup.number == number,
-        Image::Golden(golden) => backup.golden(&golden.id).is_some(),
-    };
-    let listing = directory.intact().filter(|backup| new.iter().any(|it| lists(backup, it.image)));
-    for mut manifest in Vec::from_iter(listing.cloned()) {
-        for Replacement { image, checksum, pending } in new {
-            let (file, replacement) = match pending {
-                None => (checksum.clone(), None),
-                Some(_) => (image.checksums().0.clone(), Some(checksum.clone())),
-            };
-            match *image {
-                Image::Lun(lun) => {
-                    let own = manifest.luns.iter_mut().find(|own| own.disk.name == lun.disk.name);
-                    if let Some(own) = own.filter(|_| manifest.number == number) {
-                        own.base = lun.base.filter(|_| pending.is_some());
-                        (own.file, own.replacement) = (file, replacement);
-                    }
-                }
-                Image::Golden(golden) => {
-                    if let Some(own) = manifest.goldens.iter_mut().find(|own| own.id == golden.id) {
-                        own.base = golden.base.clone().filter(|_| pending.is_some());
-                        (own.file, own.replacement) = (file, replacement);
-                    }
-                }
-            }
-        }
-        directory.update(manifest)?;
     }
     Ok(())
 }
 
-/// Writes the `.partial` file of `path`, which begins `chain`. `root` is the golden image, if `image` has one,
-/// and otherwise the end of the chain.
-fn rebuild(
-    path: &Path,
-    image: Image<'_>,
-    chain: &[Link<'_>],
-    root: &Path,
-    observer: Observer<'_>,
-) -> Result<Checksum, BackupError> {
-    let layers = image::layers_above(chain, root)?;
-    let (top, root, new) = (image::open(path)?, image::open(root)?, NewImage::saved(path)?);
-    let (content, size): (Arc<dyn BlockFile>, _) = (new.content.clone(), image.shape().size);
-    if image.golden().is_some() {
-        new.format(image.shape(), Some(&root))?;
-    } else {
-        // A copy keeps the Virtual Disk ID, which all files of a chain share (MS-VHDX 2.6.1.2).
-        new.duplicate(&root.file, observer)?;
-        if root.disk.geometry().size < size {
-            Format::Vhdx.resize(&content, size, &environment()).map_err(at(&new.path))?;
+/// The files that the remaining backups read. A chain that is broken already needs none.
+fn needed_files(directory: &Directory, plan: &Plan) -> HashSet<PathBuf> {
+    let mut needed = HashSet::new();
+    for backup in directory.intact() {
+        let kept = Vec::from_iter(backup.luns.iter().filter(|lun| plan.keeps(backup.number, lun)));
+        let goldens = backup.goldens_of(kept.iter().filter_map(|lun| lun.golden.as_ref()));
+        for image in kept.into_iter().map(Image::Lun).chain(goldens.into_iter().map(Image::Golden)) {
+            needed.extend(directory.links(backup, image).map_while(Result::ok).map(|link| link.path));
         }
     }
-    new.fill(Some(&root), observer, &mut |writer| Ok(writer.copy_held(&*top.disk, &layers, 0..size)?))?;
-    let id = Format::Vhdx.identity(&(top.file as _)).map_err(at(path))?;
-    Format::Vhdx.set_identity(&content, id, &environment()).map_err(at(&new.path))?;
-    new.finish()
+    needed
+}
+
+/// Takes out of the backups what `plan` does not keep, and deletes the files that no backup reads any more.
+fn sweep(directory: &mut Directory, plan: &Plan) -> Result<(), BackupError> {
+    let needed = needed_files(directory, plan);
+    let is_needed = |manifest: &Manifest, lun: &SavedLun| {
+        needed.contains(&directory.image_path(manifest.number, &lun.disk.name))
+    };
+    // Children go before their parents. Whole manifests go first where they can, as that needs no free space.
+    let mut first = Vec::new();
+    let mut later = Vec::new();
+    let mut parents_of_later = BTreeSet::new();
+    for (&number, manifest) in directory.manifests.iter().rev() {
+        let Ok(manifest) = manifest else {
+            first.extend(plan.removed.get(&number));
+            continue;
+        };
+        let mut luns = manifest.luns.iter().chain(&manifest.layers);
+        if !parents_of_later.contains(&number) && !luns.any(|lun| is_needed(manifest, lun)) {
+            first.push(number);
+        } else {
+            parents_of_later.extend(manifest.images().filter_map(|image| Some(image.base()?.0)));
+            later.push(manifest.clone());
+        }
+    }
+    directory.remove(&first)?;
+    later.into_iter().try_for_each(|manifest| reduce(directory, manifest, plan, &needed))
+}
+
+/// Leaves in `manifest` the LUNs that `plan` keeps, and the layers that are `needed`.
+fn reduce(
+    directory: &mut Directory,
+    mut manifest: Manifest,
+    plan: &Plan,
+    needed: &HashSet<PathBuf>,
+) -> Result<(), BackupError> {
+    let number = manifest.number;
+    let is_needed = |directory: &Directory, lun: &SavedLun| {
+        needed.contains(&directory.image_path(number, &lun.disk.name))
+    };
+    if !manifest.luns.iter().chain(&manifest.layers).any(|lun| is_needed(directory, lun)) {
+        return directory.remove(&[number]);
+    }
+    if plan.changes(number) {
+        let leaving = Vec::from_iter(manifest.luns.extract_if(.., |lun| !plan.keeps(number, lun)));
+        manifest.layers.extend(leaving);
+        manifest.restrict_config()?;
+        directory.update(manifest.clone())?;
+    }
+    // The manifest lists these files until they are gone.
+    let unneeded = Vec::from_iter(manifest.layers.extract_if(.., |lun| !is_needed(directory, lun)));
+    if unneeded.is_empty() {
+        return Ok(());
+    }
+    for lun in unneeded {
+        files::remove_image(&directory.image_path(number, &lun.disk.name))?;
+    }
+    let of_luns = manifest.luns.iter().chain(&manifest.layers).filter_map(|lun| lun.golden.as_ref());
+    let goldens = Vec::from_iter(manifest.goldens_of(of_luns).into_iter().cloned());
+    for golden in manifest.goldens.iter().filter(|golden| goldens.iter().all(|kept| kept.id != golden.id)) {
+        directory.remove_golden(&golden.id, Some(number))?;
+    }
+    manifest.goldens = goldens;
+    directory.sync()?;
+    directory.update(manifest)
 }

@@ -16,20 +16,22 @@ use serde::Serialize;
 use toml_edit::DocumentMut;
 
 use super::batches::batches;
-use super::directory::{Directory, make_private, names_in, partial, random_tag, rename, write_private};
+use super::directory::{Directory, random_tag};
 use super::error::{BackupError, at, damaged};
-use super::image::{self, NewImage};
+use super::files::{make_private, names_in, partial, rename, write_private};
+use super::image::{self, PartialImage};
 use super::manifest::{Image, Manifest, SavedLun};
 use super::model::SavedDisk;
 use super::verify::Checker;
 use super::{Observer, config, coordinator, names};
 use crate::backend::file::host_file::mark;
 use crate::backend::file::{HostEnvironment, HostFile};
-use crate::image::{BlockFile as _, Disk, DiskError, Environment as _};
+use crate::image::{Disk, DiskError, Environment as _};
 use crate::store::lun_folder::saved::RestoredState;
 use crate::store::{LunFolder, Naa, StateLocation};
 use crate::volume::images::OpenImage;
 use crate::volume::open::recovery::claim_block;
+use crate::volume::owner::Owner;
 use crate::volume::parallel::parallel_map;
 
 /// How much a restore adds to the epoch in a LUN's claim record, on top of one per second since the backup.
@@ -89,7 +91,11 @@ pub fn restore(
     {
         return Err(BackupError::StillServed(lun.disk.lun.clone()));
     }
-    make_private(to)?;
+    if !to.exists() {
+        make_private(to)?;
+        // What root restores from a user's backups is that user's.
+        Owner::of(&directory.path).give(to);
+    }
     let to = to.canonicalize().map_err(at(to))?;
     if !names_in(&to)?.is_empty() {
         return Err(BackupError::NotEmpty(to));
@@ -110,14 +116,15 @@ pub fn restore(
         luns.iter().try_for_each(|lun| checker.lun(directory, backup, lun)).map_err(unusable(number))?;
         for golden in &goldens {
             let path = &golden_paths[&golden.id];
-            copy(Image::Golden(golden), golden.golden.as_ref(), path)?;
-            rename(&partial(path), path)?;
+            copy(Image::Golden(golden), golden.golden.as_ref(), path)?.0.commit()?;
         }
         let gap = epoch_gap(directory, backup)?;
         let restore_lun = |(&lun, path): (&&SavedLun, &PathBuf)| {
             let (new, saved) = copy(Image::Lun(lun), backup.origin_of(lun).map(|golden| &golden.id), path)?;
-            revive(&lun.disk, &saved, (&new.file, &new.path, &|| new.open()), path, (options.fencing, gap))?;
-            rename(&new.path, path)
+            let file = new.image.file();
+            revive(&lun.disk, &saved, (&file, file.path(), &|| new.open()), path, (options.fencing, gap))?;
+            Owner::of(&to).give_folder(&StateLocation::BesideImage.folder_of(path));
+            new.commit()
         };
         for batch in batches(directory, backup, luns.iter().zip(&images), |(lun, _)| Image::Lun(lun))? {
             parallel_map(batch, restore_lun).into_iter().collect::<Result<(), _>>()?;
@@ -125,6 +132,7 @@ pub fn restore(
         for (number, secret) in (1u32..).zip(&backup.config.secrets) {
             let path = to.join(config::SECRETS).join(number.to_string());
             make_private(&to.join(config::SECRETS))?;
+            Owner::of(&to).give(&to.join(config::SECRETS));
             write_private(&path, &BASE64.decode(secret.as_bytes()).map_err(|error| damaged(&path, error))?)?;
         }
         rename(&partial(&file), &file)
@@ -139,7 +147,12 @@ pub fn restore(
         drop((fs::remove_dir_all(to.join(config::SECRETS)), fs::remove_file(partial(&file))));
     })?;
     let others = directory.intact().flat_map(|other| &other.luns).map(|lun| &lun.disk);
-    let is_omitted = |disk: &&SavedDisk| options.only.is_empty() && backup.lun(&disk.state.naa).is_none();
+    // A disk that had been deleted by then is not missed.
+    let was_deleted =
+        |disk: &SavedDisk| directory.history.deleted.get(&disk.state.naa).is_some_and(|last| *last < number);
+    let is_omitted = |disk: &&SavedDisk| {
+        options.only.is_empty() && backup.lun(&disk.state.naa).is_none() && !was_deleted(disk)
+    };
     let omitted = others.filter(is_omitted).map(|disk| disk.lun.clone()).collect();
     Ok(Restored {
         number,
@@ -170,8 +183,9 @@ pub(super) fn candidates(
     directory: &Directory,
     number: Option<u64>,
 ) -> impl Iterator<Item = Result<&Manifest, BackupError>> {
-    let numbers = directory.backups.keys().rev().filter(move |own| number.is_none_or(|it| it == **own));
-    numbers.map(|number| directory.backup(*number).map_err(unusable(*number)))
+    let numbers = directory.backups().rev().map(|(own, _)| own);
+    let chosen = numbers.filter(move |own| number.is_none_or(|number| number == *own));
+    chosen.map(|number| directory.backup(number).map_err(unusable(number)))
 }
 
 pub(super) fn no_lun(directory: &Directory, number: Option<u64>, name: &str) -> BackupError {
@@ -253,18 +267,16 @@ fn copy(
     image: Image<'_>,
     (path, golden): (&Path, Option<(&str, &Path)>),
     observer: Observer<'_>,
-) -> Result<(NewImage<HostFile>, OpenImage), BackupError> {
+) -> Result<(PartialImage, OpenImage), BackupError> {
     let (saved, size) = (image::open(&directory.path_of(backup, image))?, image.shape().size);
     let chain = directory.chain(backup, image)?;
     let layers = golden.map(|(id, _)| image::layers_above(&chain, &directory.golden_path(id))).transpose()?;
     let parent = golden.map(|(_, restored)| image::open(restored)).transpose()?;
-    let new = NewImage::restored(path)?;
-    new.format(image.shape(), parent.as_ref())?;
-    new.fill(parent.as_ref(), observer, &mut |writer| match &layers {
-        Some(layers) => Ok(writer.copy_held(&*saved.disk, layers, 0..size)?),
-        None => Ok(writer.copy(&*saved.disk, 0..size)?),
+    let new = PartialImage::restored(path, image.shape(), parent.as_ref())?;
+    new.fill(parent.as_ref(), observer, &mut |copier| match &layers {
+        Some(layers) => Ok(copier.copy_held(&*saved.disk, layers, 0..size)?),
+        None => Ok(copier.copy(&*saved.disk, 0..size)?),
     })?;
-    new.file.sync_data().map_err(at(path))?;
     Ok((new, saved))
 }
 

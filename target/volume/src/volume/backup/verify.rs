@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::directory::{Directory, Link};
 use super::error::{BackupError, damaged};
+use super::files::open_or_create;
 use super::manifest::{Image, Manifest, SavedLun};
 use super::{Observer, checksum, image};
 
@@ -44,18 +45,22 @@ impl<'a> Checker<'a> {
         Self { observer, known: HashMap::new(), opened: HashSet::new() }
     }
 
-    pub(super) fn backup(&mut self, directory: &Directory, number: u64) -> Result<(), BackupError> {
-        let backup = directory.backup(number)?;
-        backup.luns.iter().try_for_each(|lun| self.lun(directory, backup, lun))
-    }
-
     pub(super) fn lun(
         &mut self,
         directory: &Directory,
         backup: &Manifest,
         lun: &SavedLun,
     ) -> Result<(), BackupError> {
-        let chain = directory.chain(backup, Image::Lun(lun))?;
+        self.image(directory, backup, Image::Lun(lun))
+    }
+
+    pub(super) fn image(
+        &mut self,
+        directory: &Directory,
+        backup: &Manifest,
+        image: Image<'_>,
+    ) -> Result<(), BackupError> {
+        let chain = directory.chain(backup, image)?;
         for link in &chain {
             if !self.known.contains_key(&link.path) {
                 let damage = match check(link, self.observer) {
@@ -69,7 +74,7 @@ impl<'a> Checker<'a> {
             }
         }
         // Opening checks that each parent is the one that its child was made from.
-        let path = directory.image_path(backup.number, &lun.disk.name);
+        let path = directory.path_of(backup, image);
         if !self.opened.contains(&path) {
             image::open(&path).map_err(|error| BackupError::Unchecked(error.into()))?;
             self.opened.extend(chain.into_iter().map(|link| link.path));
@@ -79,31 +84,46 @@ impl<'a> Checker<'a> {
 }
 
 fn check(link: &Link<'_>, observer: Observer<'_>) -> Result<(), BackupError> {
-    let error = match checksum::of(&link.path, link.checksum.algorithm, observer) {
-        Ok(found) if (found.length, &found.digest) == (link.checksum.length, &link.checksum.digest) => {
-            return Ok(());
-        }
-        Ok(_) => damaged(&link.path, "its checksum does not match the manifest"),
+    let error = match matches_manifest(link, observer) {
+        Ok(true) => return Ok(()),
+        Ok(false) => damaged(&link.path, "its checksum does not match the manifest"),
         Err(error @ (BackupError::Interrupted | BackupError::Unchecked(_))) => return Err(error),
         Err(error) => error,
     };
     // Mark the backup as damaged. Ignore errors, because the directory may be read-only.
-    drop(File::create(&link.marker));
+    drop(open_or_create(&link.marker));
     Err(error)
+}
+
+fn matches_manifest(link: &Link<'_>, observer: Observer<'_>) -> Result<bool, BackupError> {
+    if link.is_being_merged {
+        return Ok(true);
+    }
+    if let Some(merge) = link.image.merge() {
+        let image = image::open(&link.path).map_err(|error| BackupError::Unchecked(error.into()))?;
+        return Ok(checksum::of_content(&*image.disk, &link.path, observer)? == merge.digest);
+    }
+    let expected = link.image.checksum();
+    let found = checksum::of(&link.path, expected.algorithm, observer)?;
+    Ok(found.length == expected.length && found.digest == expected.digest)
 }
 
 /// Verifies an image that is to become the parent of a new image. Skips reading it if its length and
 /// modification time match the manifest, and its backup is not marked as damaged.
 pub(super) fn check_base(link: &Link<'_>, observer: Observer<'_>) -> Result<(), BackupError> {
-    let is_untouched = checksum::modified(&link.path) == link.checksum.modified
-        && link.path.metadata().is_ok_and(|found| found.len() == link.checksum.length);
+    if link.is_being_merged || link.image.merge().is_some() {
+        return check(link, observer);
+    }
+    let expected = link.image.checksum();
+    let is_untouched = checksum::modified(&link.path) == expected.modified
+        && link.path.metadata().is_ok_and(|found| found.len() == expected.length);
     if is_untouched && !link.marker.exists() {
         return Ok(());
     }
     check(link, observer)?;
     // The content is intact; the file may just have been copied. Restore the recorded modification time, so
     // that the next run need not read the file again.
-    let time = UNIX_EPOCH + Duration::from_nanos(link.checksum.modified);
+    let time = UNIX_EPOCH + Duration::from_nanos(expected.modified);
     drop(File::open(&link.path).and_then(|file| file.set_modified(time)));
     Ok(())
 }
@@ -114,14 +134,13 @@ pub fn verify(
     only: Option<u64>,
     observer: Observer<'_>,
 ) -> Result<Verified, BackupError> {
-    if only.is_some_and(|number| !directory.backups.contains_key(&number)) || directory.backups.is_empty() {
+    let chosen = Vec::from_iter(directory.backups().filter(|(own, _)| only.is_none_or(|only| only == *own)));
+    if chosen.is_empty() {
         return Err(BackupError::Absent { path: directory.path.clone(), number: only });
     }
     let (mut checker, mut backups) = (Checker::new(observer), Vec::new());
     // The newest backup comes first, because opening it also opens the others of its chain.
-    for (&number, manifest) in
-        directory.backups.iter().rev().filter(|(own, _)| only.is_none_or(|only| only == **own))
-    {
+    for (number, manifest) in chosen.into_iter().rev() {
         let mut errors = Vec::from_iter(manifest.as_ref().err().cloned());
         let mut damaged = manifest.is_err();
         for (backup, lun) in manifest.iter().flat_map(|it| it.luns.iter().map(move |lun| (it, lun))) {

@@ -11,7 +11,7 @@ use super::model::{Scope, Source};
 /// The route that is upgraded.
 pub const PATH: &str = "/v1/backups/capture";
 /// The value of the header `Upgrade`.
-pub const PROTOCOL: &str = "lunkeep-backup/1";
+pub const PROTOCOL: &str = "lunkeep-backup/2";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Command {
@@ -32,6 +32,8 @@ pub enum Kind {
     Done,
     /// The payload is a message for the user.
     Failed,
+    /// Ends a read that has failed, in place of `Done`. The payload is a message for the user.
+    Unreadable,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +59,7 @@ impl Header {
     }
 
     pub fn decode([kind, rest @ ..]: &[u8; Self::LEN]) -> Option<Self> {
-        let kinds = [Kind::Command, Kind::Data, Kind::Zeros, Kind::Done, Kind::Failed];
+        let kinds = [Kind::Command, Kind::Data, Kind::Zeros, Kind::Done, Kind::Failed, Kind::Unreadable];
         Some(Self {
             kind: kinds.into_iter().find(|known| *known as u8 == *kind)?,
             offset: u64::from_be_bytes(*rest.first_chunk()?),

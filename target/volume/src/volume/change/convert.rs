@@ -4,16 +4,19 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_common::compare::is_zero;
+
 use super::destination::{self, Destination, Open};
 use super::mirror::Mirror;
 use super::online;
 use super::relocate::{self, Move, Save};
 use super::snapshots::{Progress, Volume};
 use crate::backend::file::{ParentFolders, host_children, new_file};
-use crate::image::{BlockFile as _, Disk as _, DiskFormat, Format, QemuFormat, tools};
+use crate::image::{BlockFile as _, Disk as _, DiskFormat, Format, QemuFormat, qcow2, tools};
 use crate::settings::lun::LunSettings;
 use crate::store::children::{ChildRecord, overlay_key};
 use crate::store::snapshots::{is_backup, name_of};
+use crate::volume::create::new_image::{Extras, ImageSink};
 use crate::volume::error::{VolumeError, at};
 use crate::volume::host::disk_usage;
 use crate::volume::lun::PreparedLun;
@@ -26,6 +29,8 @@ pub struct Conversion {
     pub path: PathBuf,
     /// The original's files, if nothing else needs them.
     pub leftovers: Vec<PathBuf>,
+    /// How many snapshots are inside the original, a qcow2 image. The new file gets none.
+    pub internal_snapshots: u32,
     format: Format,
     /// The block sizes that initiators know, where the new file would give them others.
     logical_block: Option<u32>,
@@ -44,11 +49,13 @@ impl Conversion {
         let format = format.ok_or_else(|| VolumeError::NoFormat(path.into()))?;
         let path = relocate::destination(lun, path)?;
         check_space(lun, parents, &path)?;
+        check_tail(lun, format)?;
         let geometry = lun.disk.geometry();
         let unless_recorded = |bytes, usual| (bytes != usual && format != Format::Vhdx).then_some(bytes);
         Ok(Self {
             path,
             leftovers: leftovers(lun),
+            internal_snapshots: internal_snapshots(lun)?,
             format,
             logical_block: unless_recorded(geometry.logical_block, 512),
             physical_block: unless_recorded(geometry.physical_block, 4096),
@@ -109,8 +116,8 @@ impl Conversion {
         &self,
         lun: &PreparedLun,
         parents: &Arc<ParentFolders>,
-    ) -> Result<Destination, VolumeError> {
-        let copy = Destination::create(&self.path, self.format, lun.disk.geometry(), parents)?;
+    ) -> Result<(Destination, ImageSink), VolumeError> {
+        let (copy, sink) = Destination::create(lun, &self.path, self.format, parents)?;
         let original = lun.image().file.clone();
         original.iter().filter(|file| !file.is_device()).for_each(|file| copy.imitate(file.path()));
         // The next start would fail otherwise.
@@ -119,7 +126,27 @@ impl Conversion {
             set(true).map_err(|source| VolumeError::NoDirectIo { path: self.path.clone(), source })?;
             set(false).map_err(at(&self.path))?;
         }
-        Ok(copy)
+        Ok((copy, sink))
+    }
+}
+
+fn internal_snapshots(lun: &PreparedLun) -> Result<u32, VolumeError> {
+    let image = lun.image().clone();
+    match image.file.filter(|_| image.format.known() == Some(Format::Qcow2)) {
+        Some(file) => qcow2::snapshots(&*file).map_err(at(file.path())),
+        None => Ok(0),
+    }
+}
+
+/// Fails if the LUN is a raw file with data beyond its last whole block, for which `format` has no place.
+fn check_tail(lun: &PreparedLun, format: Format) -> Result<(), VolumeError> {
+    let image = lun.image().clone();
+    let Some(file) = image.file.filter(|_| image.format == Format::Raw && format != Format::Raw) else {
+        return Ok(());
+    };
+    match Extras::of(&file, Format::Raw, lun.disk.geometry().size) {
+        Extras::Tail(_, bytes) if !is_zero(&bytes) => Err(VolumeError::Tail(image.spec.path, bytes.len())),
+        _ => Ok(()),
     }
 }
 
@@ -160,7 +187,7 @@ pub fn detach(
     online::named(&image, &file)?;
     let path = &image.spec.path;
     let records = child_records(lun, parents);
-    let copy = Destination::create(path, image.format, lun.disk.geometry(), parents)?;
+    let copy = Destination::create(lun, path, image.format, parents)?;
     Mirror::start(lun, parents, copy, progress)
         .and_then(|mirror| mirror.switch(parents, destination::in_place(lun, parents, image.format)))
         .map_err(|error| VolumeError::StillClone(Box::new(error)))?;

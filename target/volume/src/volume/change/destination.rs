@@ -6,18 +6,16 @@ use std::sync::Arc;
 use super::online::{self, DRAIN_TIMEOUT};
 use crate::backend::file::new_file::{self, NewFile};
 use crate::backend::file::{HostFile, ParentFolders};
-use crate::backend::qemu::create_qcow2;
 use crate::backend::write_cache_of;
-use crate::image::{Access, BlockFile as _, CreateOptions, Disk, DiskFormat, Format, Geometry};
-use crate::settings::lun::LunSettings;
+use crate::image::{Access, BlockFile as _, Disk, DiskFormat, Format, Geometry, QemuFormat};
 use crate::settings::spec::LunSpec;
 use crate::volume::create::child::{Current, NotReplaced};
+use crate::volume::create::new_image::{Blocks, Blueprint, Extras, ImageSink, NewImage, settings};
 use crate::volume::error::{VolumeError, at};
-use crate::volume::host::environment;
 use crate::volume::images::{self, OpenImage};
 use crate::volume::lun::PreparedLun;
 
-/// A sparse image under a temporary name. Dropping it removes the file.
+/// An image under a temporary name. Dropping it removes the file.
 #[derive(Debug)]
 pub struct Destination {
     spec: LunSpec,
@@ -31,44 +29,38 @@ pub struct Destination {
 }
 
 impl Destination {
-    /// Creates an empty image beside `path`, with the size and block sizes of `geometry` as far as `format`
-    /// records them.
+    /// Creates an empty image for the disk of `lun` beside `path`. In the LUN's own format, it has the options of
+    /// the LUN's image. Also returns the way to fill it.
     ///
     /// # Errors
-    /// Fails if the format cannot have that geometry, or the file cannot be created.
+    /// Fails if the format cannot hold that disk, or the file cannot be created.
     pub fn create(
+        lun: &PreparedLun,
         path: &Path,
         format: Format,
-        geometry: Geometry,
         parents: &Arc<ParentFolders>,
-    ) -> Result<Self, VolumeError> {
-        let Geometry { size, logical_block, physical_block, .. } = geometry;
+    ) -> Result<(Self, ImageSink), VolumeError> {
+        let Geometry { size, logical_block, physical_block, .. } = lun.disk.geometry();
         if format == Format::Vhd && logical_block != 512 {
             return Err(VolumeError::VhdBlockSize(logical_block));
         }
-        let settings = LunSettings {
-            format: Some(format.into()),
-            block_size: Some(logical_block),
-            ..LunSettings::of(path)
-        };
-        let spec = settings.image();
-        let new = NewFile::beside(path)?;
-        let file = new.file();
-        let (disk, driver) = if format == Format::Qcow2 {
-            create_qcow2(&*file, size).map_err(at(path))?;
-            let open = images::open_file(&spec, file.clone(), Access::ReadWrite, parents)?;
-            (open.disk, Some(open.format))
-        } else {
-            let options = CreateOptions {
-                logical_sector: (format == Format::Vhdx).then_some(logical_block),
-                physical_sector: (format == Format::Vhdx).then_some(physical_block),
-                ..CreateOptions::dynamic(size)
-            };
-            format.create(&*file, &options, &*environment()).map_err(at(path))?;
-            // Without a sidecar, which a kill would leave behind.
-            (format.open(file.clone(), Access::ReadWrite, &environment()).map_err(at(path))?, None)
-        };
-        Ok(Self { spec, format, disk, driver, file, new: Some(new) })
+        let mut blueprint = Blueprint::sparse(format, size, logical_block, physical_block);
+        let mut extras = Extras::None;
+        if let Some(original) = original_in(lun, format) {
+            let blocks = Blocks::of(format, lun.disk.image_geometry());
+            // The original may have been deleted or damaged, which is a reason to convert it.
+            blueprint = blueprint.like(original.path(), blocks).unwrap_or(blueprint);
+            let read = |disk| (Some(disk), Ok::<_, VolumeError>(Extras::of(&original, format, size)));
+            extras = lun.disk.exchange(DRAIN_TIMEOUT, read)?;
+        }
+        let image = NewImage::create(path, &blueprint)?;
+        let file = image.file();
+        extras.store(&file)?;
+        let disk = image.open(logical_block, parents)?;
+        let sink = image.sink(disk.clone());
+        let driver = (format == Format::Qcow2).then_some(DiskFormat::Qemu(QemuFormat::Qcow2));
+        let spec = settings(path, format, logical_block).image();
+        Ok((Self { spec, format, disk, driver, file, new: Some(image.into_file()) }, sink))
     }
 
     /// Opens the complete image in `new`.
@@ -82,22 +74,13 @@ impl Destination {
         parents: &Arc<ParentFolders>,
     ) -> Result<Self, VolumeError> {
         let file = new.file();
-        let settings = LunSettings {
-            format: Some(format.into()),
-            block_size: Some(logical_block),
-            ..LunSettings::of(file.path())
-        };
-        let spec = settings.image();
+        let spec = settings(file.path(), format, logical_block).image();
         let open = images::open_file(&spec, file.clone(), Access::ReadWrite, parents)?;
         Ok(Self { spec, format, disk: open.disk, driver: Some(open.format), file, new: Some(new) })
     }
 
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
-    }
-
-    pub(super) fn file(&self) -> &HostFile {
-        &self.file
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -184,6 +167,12 @@ impl Destination {
         }
         Ok(served?)
     }
+}
+
+/// The LUN's image, if it is a file in `format`.
+fn original_in(lun: &PreparedLun, format: Format) -> Option<Arc<HostFile>> {
+    let image = lun.image().clone();
+    image.file.filter(|file| !file.is_device() && image.format.known() == Some(format))
 }
 
 impl Drop for Destination {

@@ -4,8 +4,7 @@
 //! is copied while I/O is paused. Until the switch the LUN's image is complete, so a failure or a crash loses
 //! only the copy.
 
-use std::io::IoSlice;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use super::destination::{Destination, Install};
@@ -14,25 +13,19 @@ use super::online::{self, DRAIN_TIMEOUT};
 use super::snapshots::Progress;
 use crate::backend::MirroredDisk;
 use crate::backend::file::ParentFolders;
-use crate::backend::file::new_file::folder_of;
-use crate::image::copy::data_runs;
-use crate::image::{BlockStatus, Disk, DiskError};
+use crate::image::copy::{Before, Copier};
+use crate::image::{CopyError, Disk};
+use crate::volume::create::new_image::ImageSink;
 use crate::volume::error::{VolumeError, at};
 use crate::volume::lun::PreparedLun;
-use crate::volume::source::Space;
-use crate::volume::writeback::Writeback;
 
-/// Bytes that are read at a time.
-const STEP: usize = 1 << 20;
-/// Bytes that the first pass examines at a time.
+/// Bytes that are copied at a time, and between two flushes of the copy. A long flush would delay those of other
+/// LUNs on its file system, and hide how fast the copy really is.
 const WINDOW: u64 = 256 << 20;
-/// Bytes written between two flushes of the copy. A long flush would delay those of other LUNs on its file
-/// system, and hide how fast the copy really is.
-const FLUSH_INTERVAL: usize = 256 << 20;
 
 /// A copy of a LUN that lacks only the latest writes. Dropping it removes the copy.
 pub(super) struct Mirror<'a> {
-    copier: Copier<'a>,
+    follower: Follower<'a>,
     destination: Destination,
 }
 
@@ -41,7 +34,7 @@ impl<'a> Mirror<'a> {
     pub(super) fn start(
         lun: &'a PreparedLun,
         parents: &Arc<ParentFolders>,
-        mut destination: Destination,
+        (mut destination, sink): (Destination, ImageSink),
         progress: &'a Progress,
     ) -> Result<Self, VolumeError> {
         check_source(lun, parents)?;
@@ -49,22 +42,19 @@ impl<'a> Mirror<'a> {
             let disk = Arc::new(MirroredDisk::new(source));
             (Some(disk.clone() as Arc<dyn Disk>), Ok::<_, VolumeError>(disk))
         })?;
-        let space = Space::of(folder_of(destination.path()));
-        let writeback = Writeback::start(destination.file());
-        let mut copier =
-            Copier { lun, disk, progress, space, writeback, buffer: vec![0; STEP], unflushed: 0 };
-        let size = copier.disk.geometry().size;
+        let mut follower = Follower { lun, disk, progress, sink, unflushed: 0 };
+        let size = follower.disk.geometry().size;
         let mut done = 0;
         while done < size {
             let end = size.min(done + WINDOW);
-            copier.disk.track_up_to(end);
-            copier.copy(&destination, done..end, Pass::First)?;
+            follower.disk.track_up_to(end);
+            follower.copy(&destination, done..end, Pass::First)?;
             done = end;
         }
-        copier.writeback = Writeback::default();
         destination.prepare(parents)?;
-        copier.catch_up(&destination)?;
-        Ok(Self { copier, destination })
+        follower.sink.reopened(destination.disk().clone(), destination.path());
+        follower.catch_up(&destination)?;
+        Ok(Self { follower, destination })
     }
 
     /// Completes the copy, and installs it while I/O is paused. Blocks.
@@ -73,15 +63,15 @@ impl<'a> Mirror<'a> {
         parents: &Arc<ParentFolders>,
         install: impl Install,
     ) -> Result<(), VolumeError> {
-        let Self { mut copier, destination } = self;
-        let lun = copier.lun;
+        let Self { mut follower, destination } = self;
+        let lun = follower.lun;
         check_source(lun, parents)?;
-        copier.catch_up(&destination)?;
+        follower.catch_up(&destination)?;
         let complete = |served: &Arc<dyn Disk>, destination: &Destination| {
-            if !copier.is(served) {
+            if !follower.is(served) {
                 return Err(VolumeError::Interrupted);
             }
-            copier.copy_backlog(destination, 0)
+            follower.copy_backlog(destination, 0)
         };
         destination.serve(lun, parents, complete, install)
     }
@@ -103,19 +93,16 @@ enum Pass {
     Again,
 }
 
-struct Copier<'a> {
+/// Keeps a copy up with the writes to its LUN.
+struct Follower<'a> {
     lun: &'a PreparedLun,
     disk: Arc<MirroredDisk>,
     progress: &'a Progress,
-    /// Keeps the copy from filling a file system, on which LUNs may be served.
-    space: Space,
-    /// Only for the first pass.
-    writeback: Writeback,
-    buffer: Vec<u8>,
-    unflushed: usize,
+    sink: ImageSink,
+    unflushed: u64,
 }
 
-impl Copier<'_> {
+impl Follower<'_> {
     fn is(&self, disk: &Arc<dyn Disk>) -> bool {
         std::ptr::addr_eq(Arc::as_ptr(disk), Arc::as_ptr(&self.disk))
     }
@@ -132,7 +119,12 @@ impl Copier<'_> {
 
     fn copy_backlog(&mut self, to: &Destination, tolerated: u64) -> Result<(), VolumeError> {
         while let Some(range) = self.disk.take(tolerated) {
-            self.copy(to, range, Pass::Again)?;
+            let mut start = range.start;
+            while start < range.end {
+                let end = range.end.min(start + WINDOW);
+                self.copy(to, start..end, Pass::Again)?;
+                start = end;
+            }
         }
         Ok(())
     }
@@ -144,64 +136,32 @@ impl Copier<'_> {
 
     fn copy(&mut self, to: &Destination, range: Range<u64>, pass: Pass) -> Result<(), VolumeError> {
         let size = self.disk.geometry().size;
-        let Range { start: mut offset, end } = range;
-        let mut data_end = offset;
-        while offset < end {
-            let mut len = 0;
-            if offset == data_end {
-                let (status, run) = self.disk.block_status(offset, end - offset)?;
-                data_end += run;
-                if status == BlockStatus::Deallocated {
-                    len = run;
-                    zero(to, offset, len, pass).map_err(at(to.path()))?;
-                }
+        let mut done = range.start;
+        let mut progress = |offset: u64| {
+            if pass == Pass::Again {
+                self.disk.copied(offset - done);
             }
-            if len == 0 {
-                len = self.copy_data(to, offset..data_end, pass)?;
-            }
-            offset += len;
-            match pass {
-                Pass::First => self.progress.reach(offset, size)?,
-                Pass::Again => {
-                    self.disk.copied(len);
-                    self.progress.reach(size, size)?;
-                }
-            }
+            done = offset;
+            let reached = self.progress.reach(if pass == Pass::First { offset } else { size }, size);
+            if reached.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        };
+        let before = if pass == Pass::First { Before::Zeros } else { Before::Unknown };
+        let mut copier = Copier::new(&mut self.sink, before, &mut progress);
+        copier.copy(&*self.disk, range).map_err(|error| match error {
+            CopyError::Read(error) => error.into(),
+            CopyError::Write(error) => at(to.path())(error),
+            CopyError::Stopped => VolumeError::Interrupted,
+        })?;
+        self.unflushed += copier.changed();
+        if self.unflushed >= WINDOW {
+            self.flush(to)?;
         }
         Ok(())
     }
-
-    /// Copies the first [`STEP`] of `range`, and returns its length. Zeros take no space.
-    fn copy_data(&mut self, to: &Destination, range: Range<u64>, pass: Pass) -> Result<u64, VolumeError> {
-        let Range { start, end } = range;
-        let len = usize::try_from(end - start).map_or(STEP, |len| len.min(STEP));
-        let bytes = self.buffer.get_mut(..len).unwrap_or_default();
-        self.disk.read_at(bytes, start)?;
-        let mut written = 0;
-        let mut write = |run: Range<usize>| {
-            zero(to, start + written as u64, (run.start - written) as u64, pass)?;
-            written = run.end;
-            self.unflushed += run.len();
-            self.writeback.wrote(run.len() as u64);
-            let offset = start + run.start as u64;
-            let Some(data) = bytes.get(run).filter(|data| !data.is_empty()) else { return Ok(()) };
-            self.space.take(data.len())?;
-            to.disk().write_at(&[IoSlice::new(data)], offset)
-        };
-        data_runs(bytes).try_for_each(&mut write).and_then(|()| write(len..len)).map_err(at(to.path()))?;
-        if self.unflushed >= FLUSH_INTERVAL {
-            self.flush(to)?;
-        }
-        Ok(len as u64)
-    }
-}
-
-fn zero(to: &Destination, offset: u64, len: u64, pass: Pass) -> Result<(), DiskError> {
-    if pass == Pass::First || len == 0 { Ok(()) } else { to.disk().write_zeroes(offset, len, true) }
 }
 
 /// Stops recording the LUN's writes, unless it has another disk by now.
-impl Drop for Copier<'_> {
+impl Drop for Follower<'_> {
     fn drop(&mut self) {
         self.disk.release();
         if Arc::strong_count(&self.disk) > 1 {

@@ -26,6 +26,7 @@ use crate::volume::images::OpenImage;
 use crate::volume::lun::{LunImage, PreparedLun};
 use crate::volume::open::interrupted;
 use crate::volume::rules::mount_points;
+use crate::volume::space;
 
 /// The configuration that names the LUN's image.
 pub trait Save {
@@ -101,6 +102,8 @@ impl<'a> Move<'a> {
         let block = lun.disk.geometry().logical_block;
         let old = lun.image().spec.clone();
         let spec = LunSpec { path: self.to.clone(), format: Some(format), logical_block: Some(block), ..old };
+        // Only now, because the LUN's own writes would take the space.
+        space::use_state_reserve(&lun.folder.current_path());
         if format.takes_any_block_size() {
             lun.folder.keep_sector_size(block).map_err(VolumeError::from)?;
         }
@@ -151,5 +154,6 @@ impl<'a> Move<'a> {
             tracing::warn!(image = %self.to.display(), %error, "the next start removes its former state");
         }
         self.lun.folder.release_former();
+        space::keep_state_reserve(&self.lun.folder.current_path());
     }
 }

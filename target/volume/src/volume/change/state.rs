@@ -1,24 +1,23 @@
 //! The two ways out of a [refusal](crate::volume::rules::refusal), `image state move` and `image state reset`, and
 //! the state that `image convert` copies.
 
-use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 use lunkeep_common::disk_format::{Kind, Served};
-use rustix::process::geteuid;
 
 use crate::backend::file::HostFile;
 use crate::image::Access;
 use crate::settings::paths::state_name;
 use crate::store::lun_folder::transfer::transfer;
 use crate::store::lun_folder::{Keep, StoredState, beside};
-use crate::store::{LunFolder, ServedImage, StateLocation, StoreError, stat};
+use crate::store::{LunFolder, ServedImage, StateLocation, StoreError};
 use crate::volume::error::{PrepareError, VolumeError};
 use crate::volume::formats;
 use crate::volume::images::ImageError;
 use crate::volume::lun::set_mark;
 use crate::volume::open::inspect::trace_of;
 use crate::volume::open::sector_size;
+use crate::volume::owner::Owner;
 use crate::volume::rules::refusal::Cause;
 use crate::volume::rules::{Trace, mount_points};
 
@@ -26,14 +25,12 @@ use crate::volume::rules::{Trace, mount_points};
 pub fn give(from: &Path, image: &Path, location: &StateLocation) -> Result<Vec<PathBuf>, PrepareError> {
     let file = lock(image)?;
     let old = StoredState::at(from).map(|it| it.folder);
-    let owner = Owner::of(old.into_iter().chain(folders_of(image, location)).collect());
+    let folders = Vec::from_iter(old.into_iter().chain(folders_of(image, location)));
     // The new file may be a conversion to raw, with a header that a guest wrote.
     let is_stale = StoredState::at(from).and_then(|it| it.image).is_some_and(
         |it| matches!(formats::compare(&it, &file), Ok(Served::Original(kind)) if kind != Kind::Raw),
     );
-    let moved = transfer(from, (image, location), random()?);
-    owner.restore();
-    let (folder, kept) = moved?;
+    let (folder, kept) = for_owner_of(folders, || Ok(transfer(from, (image, location), random()?)?))?;
     if is_stale {
         folder.forget_image()?;
     }
@@ -66,18 +63,33 @@ pub fn with_registrations(
 pub fn reset(images: &[PathBuf], location: &StateLocation) -> Result<Vec<Vec<PathBuf>>, PrepareError> {
     // The locks are not kept, since there may be more images than descriptors.
     images.iter().filter(|image| image.exists()).try_for_each(|image| lock(image).map(drop))?;
-    let reset = |image: &PathBuf| {
-        let owner = Owner::of(folders_of(image, location));
-        let kept = if image.exists() {
-            reset_disk(image, location)
-        } else {
-            mount_points::forget(&state_name(image), location);
-            Ok(LunFolder::set_aside(location, &state_name(image), Keep::Always)?)
-        };
-        owner.restore();
-        kept
+    let reset = |image: &Path| {
+        if image.exists() {
+            return reset_disk(image, location);
+        }
+        mount_points::forget(&state_name(image), location);
+        Ok(LunFolder::set_aside(location, &state_name(image), Keep::Always)?)
     };
-    images.iter().map(reset).collect()
+    images.iter().map(|image| for_owner_of(folders_of(image, location), || reset(image))).collect()
+}
+
+/// Runs `change`, and then gives what root has created in `folders` to the owner of the first that exists.
+fn for_owner_of<T>(
+    mut folders: Vec<PathBuf>,
+    change: impl FnOnce() -> Result<T, PrepareError>,
+) -> Result<T, PrepareError> {
+    let owner = Owner::of_first(&folders);
+    folders.retain(|folder| !folder.exists() || Owner::of(folder) == owner);
+    let changed = change();
+    for folder in folders {
+        // The entries of the server's directories are not this command's.
+        if folder.extension().is_some_and(|extension| extension == "lunkeep") {
+            owner.give_folder(&folder);
+        } else {
+            owner.give(&folder);
+        }
+    }
+    changed
 }
 
 fn reset_disk(image: &Path, location: &StateLocation) -> Result<Vec<PathBuf>, PrepareError> {
@@ -109,9 +121,8 @@ pub fn keep_raw_length(file: &HostFile, old: u64, new: u64) -> Result<(), StoreE
     let found = LunFolder::inspect(&StateLocation::BesideImage, file.path(), Access::ReadOnly);
     let Ok(Some(state)) = found else { return Ok(()) };
     let Some(image) = state.image.clone().filter(|it| it.raw_length == Some(old)) else { return Ok(()) };
-    let owner = Owner::of(vec![state.folder.clone()]);
     let kept = state.keep_image(&ServedImage { raw_length: Some(new), ..image });
-    owner.restore();
+    Owner::of(&state.folder).give_folder(&state.folder);
     kept
 }
 
@@ -132,37 +143,4 @@ fn folders_of(image: &Path, location: &StateLocation) -> Vec<PathBuf> {
         folders.extend([state.join("luns"), state.clone()]);
     }
     folders
-}
-
-/// Keeps another user's state usable by that user's server when root changes it.
-struct Owner {
-    user: Option<(u32, u32)>,
-    /// Directories that belong to the user, or do not exist yet.
-    folders: Vec<PathBuf>,
-}
-
-impl Owner {
-    fn of(mut folders: Vec<PathBuf>) -> Self {
-        let owner = |folder: &PathBuf| folder.metadata().ok().map(|it| (it.uid(), it.gid()));
-        let user = folders.iter().find_map(owner).filter(|(user, _)| geteuid().is_root() && *user != 0);
-        folders.retain(|folder| owner(folder).is_none_or(|it| Some(it) == user));
-        Self { user, folders }
-    }
-
-    fn restore(self) {
-        let Some((user, group)) = self.user else { return };
-        for folder in self.folders {
-            // Other entries of the server's directories are not this command's.
-            let is_of_lun = folder.extension().is_some_and(|it| it == "lunkeep");
-            let entries = stat::entries(&folder).ok().filter(|_| is_of_lun).into_iter().flatten();
-            let is_new = |path: &PathBuf| {
-                path.symlink_metadata().is_ok_and(|it| it.uid() == 0 && (it.is_dir() || it.nlink() == 1))
-            };
-            for path in entries.map(|entry| entry.path()).chain([folder.clone()]).filter(is_new) {
-                if let Err(error) = lchown(&path, Some(user), Some(group)) {
-                    tracing::warn!(%error, "cannot give {} to user {user}", path.display());
-                }
-            }
-        }
-    }
 }

@@ -19,6 +19,7 @@ use crate::store::{LunFolder, StateLocation, StoreError};
 use crate::volume::error::VolumeError;
 use crate::volume::images;
 use crate::volume::open::inspect::trace_of;
+use crate::volume::owner::Owner;
 use crate::volume::rules::Trace;
 use crate::volume::rules::dependents::Dependents;
 
@@ -34,7 +35,9 @@ pub fn refuse_reserved(image: &Path) -> Result<(), VolumeError> {
 /// other content, with the image locked if it exists.
 pub fn replace_content(image: &Path) -> Result<(), VolumeError> {
     if let Some(state) = state_of(image)? {
-        return Ok(state.replace_content()?);
+        let replaced = state.replace_content();
+        Owner::of(&state.folder).give_folder(&state.folder);
+        return Ok(replaced?);
     }
     // The state may be inside a container. A file that does not exist yet cannot take the note.
     if let Ok(file) = File::open(image) {

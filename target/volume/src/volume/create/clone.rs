@@ -3,20 +3,19 @@
 //! A clone gets its name only when it is complete and durable, so an interrupted one is never served.
 
 use std::fmt::Display;
-use std::io::{self, IoSlice};
+use std::io;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use super::new_image::{Blueprint, NewImage};
 use super::{child, origin};
-use crate::backend::file::new_file::{Existing, NewFile};
-use crate::backend::file::{HostEnvironment, HostFile, HostFileError, ParentFolders};
-use crate::image::copy::copy_with;
+use crate::backend::file::new_file::Existing;
+use crate::backend::file::{HostFileError, ParentFolders};
 use crate::image::{
-    Access, Allocation, BlockFile, CreateOptions, DiskFormat, FileKey, Format, Geometry, OpenError,
-    OpenErrorKind, raw,
+    Allocation, CreateOptions, DiskFormat, FileKey, Format, Geometry, OpenError, OpenErrorKind, raw,
 };
 use crate::limits::UNPACKED_LEN_DEFAULT;
 use crate::settings::lun::Golden;
@@ -25,7 +24,6 @@ use crate::settings::spec::{CreateSpec, LunSpec};
 use crate::store::snapshots;
 use crate::volume::error::VolumeError;
 use crate::volume::formats;
-use crate::volume::host::environment;
 use crate::volume::images::{self, ImageError};
 use crate::volume::source::{Progress, Request, Source};
 
@@ -109,19 +107,12 @@ impl Golden {
             .map_err(failed)?
             .1
         } else {
-            let unpacked =
-                source.as_copy(format, &CreateOptions { size: geometry.size, ..options }, &lun.path);
-            let is_filled = unpacked.is_some();
-            let new = unpacked.map_or_else(|| NewFile::beside(&lun.path), Ok)?;
+            tracing::info!(%image, %golden, "copying the golden image");
+            let mut log = logger(&lun.path);
+            let mut progress = |done| log(Progress { activity: "copying", done, total: geometry.size });
+            let copy = NewImage::copy_of(&source, &lun.path, &Blueprint::new(format, options), &mut progress);
+            let new = copy.map_err(failed)?.into_file();
             let file = new.file();
-            if is_filled {
-                let grown = format.resize(&(file.clone() as _), options.size, &environment());
-                grown.map_err(|error| self.failed(lun, error))?;
-            } else if !source.reflink(&file, format, &options).map_err(|error| self.failed(lun, error))? {
-                tracing::info!(%image, %golden, "copying the golden image");
-                source.copy(&file, format, &options).map_err(|error| self.failed(lun, error))?;
-            }
-            source.stamps.check().map_err(|error| self.failed(lun, error))?;
             // A backup would take a flat VHD or VHDX for a child of a golden image of the same format.
             if source.containers.is_empty() && (format == Format::Raw || source.format != format) {
                 origin::record(&file, &self.path, source.format);
@@ -220,42 +211,5 @@ impl Source {
                 found => found.is_ok_and(|found| found == format),
             };
         Ok(fits && options.allocation == Allocation::Dynamic && is_same)
-    }
-
-    /// Reflinks a raw image into the empty file `to` (ioctl_ficlone(2)). Returns false if that is not
-    /// possible.
-    fn reflink(&self, to: &HostFile, format: Format, options: &CreateOptions) -> io::Result<bool> {
-        if (self.format, format, options.allocation)
-            != (DiskFormat::Builtin(Format::Raw), Format::Raw, Allocation::Dynamic)
-        {
-            return Ok(false);
-        }
-        let (Some(source), Some(destination)) = (self.file.descriptor().upgrade(), to.descriptor().upgrade())
-        else {
-            return Ok(false);
-        };
-        // Ignore the error: file systems refuse reflinks with many different codes, and the fallback copy
-        // reports any real failure. Part of the file may have been cloned, so reset its length.
-        let is_cloned = rustix::fs::ioctl_ficlone(&destination, &source).is_ok();
-        to.set_len(if is_cloned { options.size } else { 0 })?;
-        Ok(is_cloned)
-    }
-
-    fn copy(
-        &self,
-        to: &Arc<HostFile>,
-        format: Format,
-        options: &CreateOptions,
-    ) -> Result<(), Box<dyn std::error::Error>> {
-        format.create(&**to, options, &HostEnvironment)?;
-        let disk = format.open(to.clone(), Access::ReadWrite, &environment())?;
-        let mut space = self.space(folder_of(to.path())).writing_back(to);
-        let mut write = |offset, data: &[u8]| {
-            space.take(data.len())?;
-            disk.write_at(&[IoSlice::new(data)], offset)
-        };
-        let (mut log, total) = (logger(to.path()), self.disk.geometry().size);
-        copy_with(&*self.disk, &mut write, &mut |done| log(Progress { activity: "copying", done, total }))?;
-        Ok(disk.close()?)
     }
 }

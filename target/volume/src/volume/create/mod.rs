@@ -3,4 +3,5 @@
 pub mod child;
 pub mod clone;
 pub mod created;
+pub mod new_image;
 pub(super) mod origin;

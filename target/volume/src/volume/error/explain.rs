@@ -176,6 +176,11 @@ impl Explain for VolumeError {
             )
             .advise("delete its snapshots")
             .or(Remedy::field("leave them with the original", "leave_snapshots")),
+            Self::InternalSnapshotsStay(count) => Refusal::new(
+                Code::HasSnapshots,
+                format!("its image has internal snapshots ({count}), and the new file would have none"),
+            )
+            .or(Remedy::field("leave them with the original", "leave_snapshots")),
             Self::Reserved(path) => {
                 of_file(Code::Reserved, path, "is reserved by an initiator, which may still use it")
                     .advise("serve it, and stop the program or the cluster group that has claimed it")

@@ -318,6 +318,9 @@ impl StartingLun {
         if format.takes_any_block_size() {
             folder.keep_sector_size(disk.geometry().logical_block)?;
         }
+        if !spec.read_only {
+            space::keep_state_reserve(&folder.current_path());
+        }
         let image = LunImage { spec, format, file: Some(file) };
         let mut lun = PreparedLun { created, ..prepared(&settings, image, disk, folder, naa) };
         if settings.medium.is_none() {

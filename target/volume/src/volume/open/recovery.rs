@@ -25,7 +25,7 @@ type Idle<'a> = (&'a Arc<HostFile>, &'a Arc<ParentFolders>);
 /// opened. Returns whether there was a transaction.
 pub(crate) fn recover(path: &Path, parents: &Arc<ParentFolders>) -> Result<bool, PrepareError> {
     let image = real_name(path);
-    new_file::remove_abandoned_once(folder_of(&image));
+    new_file::remove_abandoned_beside(&image);
     let Some(pending) = Catalog::load(&image)?.and_then(|catalog| catalog.pending) else { return Ok(false) };
     // Lock the image first, because another server may be in the middle of the transaction. Fall back to the
     // image's backup path: on a file system without hard links, the file briefly exists only there.

@@ -41,7 +41,7 @@ const LINK_ATTEMPTS_MAX: u32 = 3;
 /// The start of a link to state within the index's own state directory, which can be moved as a whole.
 const TO_ROOT: &str = "../..";
 
-pub(super) const SERVE: &str = "serve";
+pub(crate) const SERVE: &str = "serve";
 
 /// Where a LUN's disk and state were when it was last served.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
@@ -286,7 +286,7 @@ fn key_of(identity: &str) -> String {
     format!("device-{}", hash(identity.as_bytes()))
 }
 
-pub(super) fn hash(text: &[u8]) -> String {
+pub(crate) fn hash(text: &[u8]) -> String {
     hex(&Sha256::digest(text)[..16])
 }
 

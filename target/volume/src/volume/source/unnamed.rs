@@ -3,7 +3,7 @@
 
 use std::error::Error;
 use std::fs::{File, Permissions};
-use std::io::{self, IoSlice};
+use std::io::IoSlice;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -11,13 +11,14 @@ use std::sync::Arc;
 
 use rustix::fs::{AtFlags, CWD, linkat};
 
-use super::{Named, Source, Space};
+use super::{Named, Source};
 use crate::backend::file::host_file::mark;
 use crate::backend::file::new_file::{NewFile, imitate};
 use crate::backend::file::{HostEnvironment, HostFile};
 use crate::image::copy::data_runs;
 use crate::image::{Access, BlockFile, CreateOptions, Disk, Format, MemoryFile};
 use crate::volume::host::environment;
+use crate::volume::margin::Space;
 
 const SECTOR: usize = 512;
 
@@ -95,7 +96,7 @@ impl Unnamed {
 impl Source {
     /// Gives the unpacked file a temporary name beside `place`, if it already is the copy in `format` with
     /// `options`. Returns `None` if the disk must be copied, as on file systems without `O_TMPFILE`.
-    pub fn as_copy(&self, format: Format, options: &CreateOptions, place: &Path) -> Option<NewFile> {
+    pub(crate) fn as_copy(&self, format: Format, options: &CreateOptions, place: &Path) -> Option<NewFile> {
         let geometry = self.disk.geometry();
         let is_same = self.copy == Some(format)
             && CreateOptions { logical_sector: None, physical_sector: None, ..*options }
@@ -111,17 +112,15 @@ impl Source {
 }
 
 fn link(file: &File, place: &Path) -> Result<NewFile, Failure> {
-    let name = NewFile::beside(place)?.release()?;
-    std::fs::remove_file(&name)?;
+    let released = NewFile::beside(place)?.release()?;
+    std::fs::remove_file(&released.path)?;
     // As `NewFile::beside` does for its own file.
     file.set_permissions(Permissions::from_mode(0o600))?;
     imitate(file, place);
     mark::inherit(file, place);
-    linkat(CWD, format!("/proc/self/fd/{}", file.as_raw_fd()), CWD, &*name, AtFlags::SYMLINK_FOLLOW)?;
-    let new = NewFile::adopt(&place.with_file_name(name.file_name().unwrap_or_default()), place)?;
-    // Until it was locked, another process could remove it as abandoned.
-    if !new.file().is_at(&name.keep()?) {
-        return Err(io::Error::from(io::ErrorKind::NotFound).into());
-    }
+    let unnamed = format!("/proc/self/fd/{}", file.as_raw_fd());
+    linkat(CWD, unnamed, CWD, &*released.path, AtFlags::SYMLINK_FOLLOW)?;
+    let new = NewFile::adopt(&place.with_file_name(released.path.file_name().unwrap_or_default()), place)?;
+    released.path.keep()?;
     Ok(new)
 }

@@ -187,6 +187,9 @@ impl HostFile {
         if self.is_on_ramfs() {
             return self.resident_in(&range);
         }
+        if !self.knows_holes() {
+            return Ok(Some(range));
+        }
         let start = match seek(&self.file, SeekFrom::Data(range.start)) {
             Ok(start) => start,
             Err(Errno::NXIO) => return Ok(None),
@@ -199,9 +202,19 @@ impl HostFile {
         Ok(Some(start..end.max(start.saturating_add(1)).min(range.end)).filter(|r| !r.is_empty()))
     }
 
+    /// Whether a range that the file system reports as a hole has no writes in the page cache.
+    fn knows_holes(&self) -> bool {
+        // Writes to an extent bypass this object.
+        let sees_all_writes = !self.has_extents || !self.is_owned.load(Ordering::Relaxed);
+        self.file_system().reports_cached_writes() || sees_all_writes && self.unsynced.is_empty()
+    }
+
+    fn file_system(&self) -> Kind {
+        *self.file_system.get_or_init(|| Kind::of(&self.file))
+    }
+
     pub(super) fn is_on_ramfs(&self) -> bool {
-        let ask = || Kind::of(&self.file) == Kind::Ramfs;
-        self.device.is_none() && *self.is_ramfs.get_or_init(ask)
+        self.device.is_none() && self.file_system() == Kind::Ramfs
     }
 
     /// Reads without touching holes, which on ramfs would allocate them.

@@ -1,5 +1,4 @@
-//! Keeps the expansion of a compressed image from filling a file system, on which LUNs may be served, and a
-//! copy from filling the page cache.
+//! Keeps a copy from filling its file system, on which LUNs may be served, and from filling the page cache.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,7 +7,6 @@ use lunkeep_common::config::size;
 use rustix::fs::statvfs;
 
 use crate::backend::file::HostFile;
-use crate::image::DiskError;
 use crate::volume::writeback::Writeback;
 
 /// Bytes to leave free. On a small file system the reserve is its size divided by `RESERVE_DIVISOR`.
@@ -18,32 +16,25 @@ const RESERVE_DIVISOR: u64 = 32;
 /// Bytes that are written between two checks of the free space.
 const STEP: u64 = 1 << 20;
 
-/// Refuses writes that would use up a file system's reserve. The default value allows every write.
-#[derive(Default)]
-pub struct Space {
-    folder: Option<PathBuf>,
+/// Refuses writes that would use up a file system's reserve.
+pub(super) struct Space {
+    folder: PathBuf,
     /// Bytes that may be written before the free space is checked again.
     allowed: u64,
     writeback: Writeback,
 }
 
 impl Space {
-    pub(crate) fn of(folder: &Path) -> Self {
-        Self { folder: Some(folder.into()), ..Self::default() }
+    pub(super) fn of(folder: &Path) -> Self {
+        Self { folder: folder.into(), allowed: 0, writeback: Writeback::default() }
     }
 
     /// Also writes `file` back as it is filled, which leaves little for the final sync.
-    #[must_use]
-    pub fn writing_back(self, file: &HostFile) -> Self {
+    pub(super) fn writing_back(self, file: &HostFile) -> Self {
         Self { writeback: Writeback::start(file), ..self }
     }
 
-    /// Call before writing `bytes` to a disk.
-    pub fn take(&mut self, bytes: usize) -> Result<(), DiskError> {
-        self.allow(bytes as u64).map_err(DiskError::Write)
-    }
-
-    /// Call before writing `bytes` to a file.
+    /// Call before writing `bytes`.
     pub(super) fn allow(&mut self, bytes: u64) -> io::Result<()> {
         if self.allowed < bytes {
             self.allowed = self.spare(bytes)?.min(STEP).max(bytes);
@@ -55,11 +46,8 @@ impl Space {
 
     /// Returns the free space above the reserve. Fails if it is less than `bytes`.
     fn spare(&self, bytes: u64) -> io::Result<u64> {
-        // Allow the write if the file system does not report its size.
-        let found = self.folder.as_ref().and_then(|folder| statvfs(folder).ok());
-        let Some(found) = found.filter(|found| found.f_blocks > 0) else { return Ok(STEP) };
-        let reserve = RESERVE.min(found.f_blocks.saturating_mul(found.f_frsize) / RESERVE_DIVISOR);
-        let spare = found.f_bavail.saturating_mul(found.f_frsize).saturating_sub(reserve);
+        let (free, reserve) = free_and_reserve(&self.folder);
+        let spare = free.saturating_sub(reserve);
         if spare >= bytes {
             return Ok(spare);
         }
@@ -69,4 +57,18 @@ impl Space {
         );
         Err(io::Error::new(io::ErrorKind::StorageFull, reason))
     }
+}
+
+/// The bytes that a step may borrow in `folder` in order to free more. It may use half of the reserve.
+#[cfg(feature = "cli")]
+pub(super) fn to_borrow(folder: &Path) -> u64 {
+    let (free, reserve) = free_and_reserve(folder);
+    free.saturating_sub(reserve).max(free / 2)
+}
+
+/// A file system that does not report its size counts as unlimited.
+fn free_and_reserve(folder: &Path) -> (u64, u64) {
+    let Some(found) = statvfs(folder).ok().filter(|found| found.f_blocks > 0) else { return (u64::MAX, 0) };
+    let reserve = RESERVE.min(found.f_blocks.saturating_mul(found.f_frsize) / RESERVE_DIVISOR);
+    (found.f_bavail.saturating_mul(found.f_frsize), reserve)
 }
