@@ -7,7 +7,11 @@ mod history;
 mod many;
 mod one_disk;
 mod power_cuts;
+mod pruning;
+mod rebuilding;
 mod several_labs;
+mod unattended;
+mod year;
 
 use std::fs;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -15,6 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use lunkeep_tests::random::{self, Random};
 use lunkeep_tests::{foreign, process, report};
+use sha2::{Digest as _, Sha256};
 
 use super::*;
 
@@ -69,6 +74,36 @@ fn names(directory: &Path) -> Vec<String> {
         .collect();
     names.sort();
     names
+}
+
+/// The bytes that the files in `directory` take.
+fn usage(directory: &Path) -> u64 {
+    let files = fs::read_dir(directory).unwrap();
+    files.map(|entry| entry.unwrap().metadata().unwrap().blocks() * 512).sum()
+}
+
+/// The names of the VHDX files in `directory`.
+fn images(directory: &Path) -> Vec<String> {
+    names(directory).into_iter().filter(|name| name.contains(".vhdx")).collect()
+}
+
+/// Makes the backup `number` in `directory` as old as if it had been made on `day`, counted from 2027-01-01.
+fn set_day(directory: &Path, number: u64, day: u64) {
+    const NOON_OF_NEW_YEAR: u64 = 1_798_804_800;
+    let path = directory.join(format!("backup-{number}.json"));
+    let text = fs::read_to_string(&path).unwrap();
+    let mut manifest: Value = serde_json::from_str(text.split_once('\n').unwrap().1).unwrap();
+    manifest["created"] = (NOON_OF_NEW_YEAR + day * 24 * 3600).into();
+    let body = manifest.to_string();
+    let sum = Vec::from_iter(Sha256::digest(&body).iter().map(|byte| format!("{byte:02x}"))).concat();
+    fs::write(path, format!("{{\"kind\":\"backup\",\"version\":2,\"sha256\":\"{sum}\"}}\n{body}")).unwrap();
+}
+
+/// Fills the file system of `filler` with that file, up to `free` bytes.
+fn fill_up_to(filler: &Path, free: u64) {
+    let found = rustix::fs::statvfs(filler.parent().unwrap()).unwrap();
+    let len = (found.f_bavail * found.f_frsize).saturating_sub(free);
+    fs::write(filler, vec![1; usize::try_from(len).unwrap()]).unwrap();
 }
 
 fn login(target: &Target, lun: u8) -> Peer {

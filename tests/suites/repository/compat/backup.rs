@@ -123,3 +123,37 @@ fn golden_images_are_restored_and_not_stored_again() {
         target.stop();
     }
 }
+
+/// `prune` is killed when it is about to rename a merged file, and a deleted disk is recorded.
+#[test]
+fn interrupted_merge_is_restored_and_finished() {
+    const CREATE: &str = "backup create dir --image disk.vhdx";
+    let archives = fixture::archives("backup-merging", |programs, folder| {
+        let target = tools::serve(programs, folder, "--disk disk.vhdx,size=8M --disk gone.raw,size=1M");
+        for seed in [1, 2, 3] {
+            write_pattern(&mut target.login(1), seed);
+            tools::run(programs.target, folder, CREATE).expect_success();
+            if seed == 1 {
+                programs.ctl(&target, &["lun", "delete", "1", "--force"]);
+            }
+        }
+        target.stop();
+        let strace = "strace -o /dev/null -e trace=/^rename -e inject=/^rename:signal=KILL:when=4";
+        folder.shell(&format!("! {strace} {} backup prune dir --keep 1", programs.target));
+        folder.shell("grep -q down_to dir/backup-3.json; rm -r disk.vhdx*");
+    });
+    for archive in archives {
+        let folder = archive.unpack();
+        for round in ["before", "after"] {
+            assert_eq!(tools::json(TODAY.target, &folder, "backup verify dir --json")["intact"], true);
+            let line = format!("backup restore dir --to {round} --new-identities");
+            tools::run(TODAY.target, &folder, &line).expect_success();
+            let target = Target::configured(TODAY, &folder.file(&format!("{round}/lab.toml")), &[]);
+            assert_content(&target, &[1, 2, 3]);
+            target.stop();
+            let pruned = tools::json(TODAY.target, &folder, "backup prune dir --keep 1 --json");
+            assert_eq!(pruned["kept"][0]["reasons"][0], "deleted");
+            assert!(!folder.file("dir/1-disk.vhdx").exists());
+        }
+    }
+}

@@ -127,7 +127,7 @@ fn killing_server_during_backup_loses_no_data() {
 #[ignore = "system tier"]
 fn running_out_of_space_leaves_backups_and_lun_intact() {
     let folder = Folder::new();
-    let Some(host) = Mount::tmpfs(&folder, "52M") else { return };
+    let Some(host) = Mount::tmpfs(&folder, "49M") else { return };
     let (target, mut model) = (serve(&folder, &["a.vhdx,size=32M"]), Model::new(0, 32));
     model.write(&target, 0, 16 << 10, 1);
     create(&folder, &target, "tmpfs/dir");

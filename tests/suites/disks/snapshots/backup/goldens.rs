@@ -21,18 +21,13 @@ fn golden_files(folder: &Folder) -> Vec<String> {
     names(&folder.file("dir")).into_iter().filter(is_golden).collect()
 }
 
-fn usage(folder: &Folder) -> u64 {
-    let files = fs::read_dir(folder.file("dir")).unwrap();
-    files.map(|entry| entry.unwrap().metadata().unwrap().blocks() * 512).sum()
-}
-
 #[test]
 fn ten_fresh_clones_add_under_a_hundredth_of_their_golden_image() {
     let (folder, mib) = (Folder::new(), 64);
     let mut model = golden(&folder, "a.vhdx", mib);
     let target = serve(&folder, &["a.vhdx"]);
     create(&folder, &target, "dir");
-    let before = usage(&folder);
+    let before = usage(&folder.file("dir"));
     PROGRAMS.ctl(&target, &["lun", "clone", "0", &folder.name("c1.vhdx")]);
     for number in 2..=10 {
         let clone =
@@ -41,7 +36,7 @@ fn ten_fresh_clones_add_under_a_hundredth_of_their_golden_image() {
     }
     let created = create(&folder, &target, "dir");
     assert_eq!((modes(&created), total(&created, "luns", "read")), (vec!["clone"; 11], 0), "{created}");
-    assert!(usage(&folder) - before < mib as u64 * MIB / 100, "{created}");
+    assert!(usage(&folder.file("dir")) - before < mib as u64 * MIB / 100, "{created}");
     let created = create(&folder, &target, "dir");
     assert_eq!(
         (modes(&created), total(&created, "goldens", "read")),
@@ -55,7 +50,7 @@ fn ten_fresh_clones_add_under_a_hundredth_of_their_golden_image() {
     create(&folder, &target, "dir");
     backup(&folder, "prune dir --keep 2");
     backup(&folder, "verify dir");
-    assert!(numbers(&folder, "dir") == [3, 4] && usage(&folder) < before + 4 * MIB);
+    assert!(numbers(&folder, "dir") == [3, 4] && usage(&folder.file("dir")) < before + 4 * MIB);
     model.assert_in(&folder, "dir/4-a.vhdx");
     golden.assert_in(&folder, "dir/3-c10.vhdx");
     target.stop();
@@ -85,7 +80,7 @@ fn clones_of_clones_are_restored_as_clones() {
         target.stop();
         assert_eq!(golden_files(&folder).len(), 4);
         backup(&folder, "prune dir --keep 1");
-        assert!(golden_files(&folder).len() == 2 && usage(&folder) < 6 * MIB);
+        assert!(golden_files(&folder).len() == 2 && usage(&folder.file("dir")) < 6 * MIB);
         assert_eq!(backup(&folder, "list dir")["backups"][0]["goldens"].as_array().unwrap().len(), 2);
 
         let copy = serve_copy(&folder, "dir");
@@ -179,7 +174,7 @@ fn qcow2_images_share_their_backing_file() {
     for (byte, mode) in [(1, "clone"), (2, "incremental")] {
         model.write(&target, 1024 * usize::from(byte), 4, byte);
         let created = create(&folder, &target, "dir");
-        assert!(modes(&created) == [mode; 2] && usage(&folder) < 5 * MIB, "{created}");
+        assert!(modes(&created) == [mode; 2] && usage(&folder.file("dir")) < 5 * MIB, "{created}");
     }
     target.stop();
     let copy = serve_copy(&folder, "dir");
@@ -206,7 +201,7 @@ fn full_copies_share_their_golden_image_and_stay_flat() {
             model.unmap(&target, 1024 * usize::from(byte), 64);
         }
         let created = create(&folder, &target, "dir");
-        assert!(modes(&created) == [mode; 4] && usage(&folder) < 6 * MIB, "{created}");
+        assert!(modes(&created) == [mode; 4] && usage(&folder.file("dir")) < 6 * MIB, "{created}");
     }
     models[1].clone().write(&target, 0, 4, 3);
     backup(&folder, &format!("restore dir --socket {} --in-place vm-1 --force", target.socket()));

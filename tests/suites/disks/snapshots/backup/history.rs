@@ -89,12 +89,13 @@ fn prune_keeps_the_newest_backups_of_each_lun() {
         backup(&folder, &format!("prune dir {line}"));
         assert_eq!(numbers(&folder, "dir"), left);
         backup(&folder, "verify dir");
-        for &number in left {
+        // Only the LUN that was removed stays in backup 2.
+        for &number in left.iter().filter(|number| **number != 2 || left.len() > 2) {
             models[usize::try_from(number).unwrap() - 1].assert_in(&folder, &format!("dir/{number}-a.vhdx"));
         }
     }
     let images = names(&folder.file("dir")).into_iter().filter(|name| name.contains(".vhdx"));
-    assert_eq!(Vec::from_iter(images), ["2-a.vhdx", "2-b.vhdx", "5-a.vhdx"]);
+    assert_eq!(Vec::from_iter(images), ["2-b.vhdx", "5-a.vhdx"]);
     model.write(&target, 0, 4, 9);
     assert_eq!(modes(&create(&folder, &target, "dir")), ["incremental"]);
     model.assert_in(&folder, "dir/6-a.vhdx");
@@ -112,7 +113,7 @@ fn prune_keeps_data_of_remaining_backups() {
         assert!(folder.file("dir/1-a.vhdx").exists());
     };
     let reader = serve(&folder, &["dir/1-a.vhdx,ro"]);
-    assert_refused("is in use");
+    assert_fails(&PROGRAMS.target_in(&folder, "backup prune dir --remove 1 2 3"), "is in use");
     reader.stop();
 
     let manifest = fs::read(folder.file("dir/backup-2.json")).unwrap();

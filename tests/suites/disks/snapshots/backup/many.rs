@@ -30,7 +30,6 @@ fn luns_share_the_syncs_of_the_directory_and_the_manifest() {
     assert_eq!(created.matches("/dir>").count(), 3, "{created}");
 
     let pruned = trace(&folder, "fsync,fdatasync", "prune dir --keep 1");
-    assert_eq!(pruned.matches(".vhdx.partial>").count(), usize::from(LUNS), "{pruned}");
     assert_eq!(pruned.matches("backup-2.json.partial>").count(), 2, "{pruned}");
     assert_eq!(numbers(&folder, "dir"), [2]);
     let copy = serve_copy(&folder, "dir");

@@ -355,6 +355,8 @@ fn killed_restore_leaves_the_old_or_the_restored_disk() {
                 let found = login(&target, 0).read16(0, 0, 2048, 512).data;
                 assert!(found == saved.bytes || !ended && found == old.bytes, "{victim} at {call} {nth}");
                 outcomes.insert((victim, ended, found == saved.bytes));
+                let is_second_name = |name: &String| name.contains("-old");
+                assert!(!names(folder.path()).iter().any(is_second_name), "{victim} at {call} {nth}");
                 try_restore(&folder, &target, "a --force").expect_success();
                 target.stop();
                 ended
