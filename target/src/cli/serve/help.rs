@@ -31,7 +31,11 @@ struct Group {
 }
 
 const GROUPS: &[Group] = &[
-    Group { heading: "Storage", common: &["disk", "state", "check"], rare: &["parent_dir", "replicated"] },
+    Group {
+        heading: "Storage",
+        common: &["disk", "state", "check"],
+        rare: &["parent_dir", "replicated", "for_backup"],
+    },
     Group {
         heading: "Access",
         common: &[
