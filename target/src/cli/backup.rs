@@ -87,7 +87,7 @@ fn list(dir: &Path, console: &Console) -> Result<(), Failure> {
         };
         lines.push(format!("Backup {number} of {}", time(backup.created)));
         let mut goldens = Vec::new();
-        for golden in backup.goldens_of(backup.luns.iter().filter_map(|lun| lun.golden.as_ref())) {
+        for golden in backup.goldens_of_luns() {
             let (size, file) = (golden.shape.size, directory.golden_path(&golden.id));
             let stored = disk_usage(&file);
             lines.push(list_row(&golden.path.to_string_lossy(), size, "golden image", &file));
@@ -113,14 +113,11 @@ fn list(dir: &Path, console: &Console) -> Result<(), Failure> {
             .push(json!({ "number": number, "created": backup.created, "luns": luns, "goldens": goldens }));
     }
     let mut layers = Vec::new();
-    for manifest in directory.intact() {
-        for layer in &manifest.layers {
-            let file = directory.image_path(manifest.number, &layer.disk.name);
-            lines
-                .extend(layers.is_empty().then(|| "Images of removed backups that others still read".into()));
-            lines.push(list_row(&layer.disk.lun, layer.disk.size, "layer", &file));
-            layers.push(json!({ "file": file.to_string_lossy(), "stored": disk_usage(&file) }));
-        }
+    for file in directory.layers().into_iter().filter(|file| file.exists()) {
+        let stored = disk_usage(&file);
+        let name = file.file_name().unwrap_or_default().display();
+        lines.push(format!("Layer of a removed backup: {} in {name}", size::display(stored)));
+        layers.push(json!({ "file": file.to_string_lossy(), "stored": stored }));
     }
     lines.extend(backups.is_empty().then(|| "No backups.".into()));
     console.print(&json!({ "backups": backups, "layers": layers }), lines)

@@ -81,12 +81,14 @@ pub(super) fn run(args: &CreateArgs, console: &Console, observer: Observer<'_>) 
             created.notes.iter().for_each(output::note);
             problems.extend(created.skipped);
         }
-        Err(failure) if policy.is_none() => return Err(failure),
-        Err(failure) => problems.push(failure.to_string()),
+        Err(Failure::Backup(BackupError::NothingSaved(reasons))) => problems.extend(reasons),
+        Err(failure) => return Err(failure),
     }
     plan.iter().flat_map(|plan| &plan.notes).for_each(output::note);
     problems.extend(pruned.err().map(|failure| format!("old backups were not pruned: {failure}")));
-    if problems.is_empty() { Ok(()) } else { Err(Failure::Refused(problems.join("\n"))) }
+    let last = problems.pop();
+    problems.iter().for_each(output::error);
+    last.map_or(Ok(()), |problem| Err(Failure::Refused(problem)))
 }
 
 fn back_up(args: &CreateArgs, observer: Observer<'_>) -> Result<Created, Failure> {

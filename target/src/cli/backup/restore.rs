@@ -40,7 +40,7 @@ pub(super) struct RestoreArgs {
     /// Restore only this target, LUN or image; repeatable
     #[arg(long, value_name = "TARGET|LUN")]
     only: Vec<String>,
-    /// The backup to restore [default: the newest that has the LUNs]
+    /// The backup to restore [default: the newest, or the newest that has the LUNs that you name]
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
     /// Give the LUNs new identities and the targets new names, for a copy that runs beside the original
@@ -107,7 +107,11 @@ fn restore(args: &RestoreArgs, to: &Path, console: &Console, observer: Observer<
         ));
     }
     for lun in &restored.omitted {
-        output::note(format_args!("LUN {lun} of another backup is not in this one, and was not restored"));
+        output::note(format_args!(
+            "LUN {lun} is only in other backups, and was not restored; to get it, restore to another directory with \
+             --only {}",
+            shell(lun)
+        ));
     }
     Ok(())
 }

@@ -10,12 +10,14 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::cli::ctl::client::{Client, Failure};
+use crate::cli::output;
 use crate::http::registry;
 use crate::settings::config;
 use crate::settings::error::SettingError;
 use crate::settings::model::ServeSpec;
 use crate::settings::paths::state_name;
 use crate::store::StateLocation;
+use crate::volume::change::relocate::refuse_unmounted;
 use crate::volume::owner::Owner;
 
 /// A server that is stopped on drop.
@@ -49,6 +51,10 @@ pub(super) fn server_of(file: &Path) -> Result<(PathBuf, Option<TemporaryServer>
             "the gateway of {} is not running; start it, or back up another gateway of its group",
             file.display()
         )));
+    }
+    // The server would only report those images as missing.
+    for lun in spec.images().filter(|lun| !lun.path.exists()) {
+        refuse_unmounted(&state_name(&lun.path), &spec.state).err().into_iter().for_each(output::note);
     }
     let failed = |source| Failure::File { path: file.into(), source };
     let mut command = Command::new("/proc/self/exe");

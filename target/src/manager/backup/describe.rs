@@ -129,7 +129,7 @@ pub(super) fn lab(inventory: &Inventory, spec: &ServeSpec) -> Lab {
     Lab {
         targets: spec.targets.iter().filter_map(|target| Some(target.name.as_ref()?.to_string())).collect(),
         served: inventory.luns().into_iter().map(|(_, lun)| lun.naa.to_string()).collect(),
-        failed: inventory.failed_luns().into_iter().map(|(address, _)| address.to_string()).collect(),
+        failed: inventory.failed_luns().keys().map(ToString::to_string).collect(),
     }
 }
 

@@ -60,9 +60,16 @@ pub(crate) fn keep_state_reserve(folder: &Path) {
     allocate(&folder.join(lun_folder::RESERVE), STATE_RESERVE);
 }
 
-fn allocate(path: &Path, len: u64) {
-    if available(path).is_some_and(|free| free >= 2 * len)
-        && let Ok(file) = File::options().write(true).create_new(true).mode(0o600).open(path)
+/// Preallocates a reserve of `len` bytes at `path`, unless it exists or space is short.
+pub(crate) fn allocate(path: &Path, len: u64) {
+    if available(path).is_none_or(|free| free < 2 * len) {
+        return;
+    }
+    // A copy of a reserve has lost its space.
+    if path.symlink_metadata().is_ok_and(|found| found.len() > 0 && found.blocks() == 0) {
+        drop(fs::remove_file(path));
+    }
+    if let Ok(file) = File::options().write(true).create_new(true).mode(0o600).open(path)
         && fallocate(&file, FallocateFlags::empty(), 0, len).is_err()
     {
         drop(fs::remove_file(path));
@@ -71,9 +78,13 @@ fn allocate(path: &Path, len: u64) {
 
 /// Deletes the reserve in the state directory `folder`, if its file system is almost full.
 pub(crate) fn use_state_reserve(folder: &Path) {
-    let path = folder.join(lun_folder::RESERVE);
-    if available(&path).is_some_and(|free| free < RESERVE) {
-        drop(release(&path));
+    use_if_short(&folder.join(lun_folder::RESERVE));
+}
+
+/// Deletes the reserve at `path`, if its file system is almost full.
+pub(crate) fn use_if_short(path: &Path) {
+    if available(path).is_some_and(|free| free < RESERVE) {
+        drop(release(path));
     }
 }
 

@@ -140,7 +140,7 @@ fn interrupted_merge_is_restored_and_finished() {
         target.stop();
         let strace = "strace -o /dev/null -e trace=/^rename -e inject=/^rename:signal=KILL:when=4";
         folder.shell(&format!("! {strace} {} backup prune dir --keep 1", programs.target));
-        folder.shell("grep -q down_to dir/backup-3.json; rm -r disk.vhdx*");
+        folder.shell("grep -q depth dir/backup-3.json; rm -r disk.vhdx*");
     });
     for archive in archives {
         let folder = archive.unpack();

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use super::{ARRIVAL, BACKING, DEPARTURE, IDENTITY, LOCK, MOVED, READER, RESERVE, above};
+use super::{ARRIVAL, BACKING, DEPARTURE, IDENTITY, LOCK, MOVED, READER, above};
 use crate::store::error::StoreError;
 use crate::store::files::Files;
 use crate::store::files::RECORD_BACKUP;
@@ -20,7 +20,7 @@ use crate::store::{changed_blocks, record, stat};
 const COPIES_MAX: usize = 5;
 
 /// Files that describe the image or the directory, not the LUN.
-const STAYING: [&str; 6] = [ARRIVAL, BACKING, CHILD, LOCK, RESERVE, changed_blocks::NAME];
+const STAYING: [&str; 5] = [ARRIVAL, BACKING, CHILD, LOCK, changed_blocks::NAME];
 const CHILD: &str = "child.json";
 
 /// The files in `folder` that belong to its LUN, apart from those in `except`.

@@ -13,12 +13,13 @@ use super::files::{create_private, partial, rename};
 use super::golden::FrozenGolden;
 use super::image::{self, PartialImage};
 use super::manifest::{Base, Image, Manifest, SavedGolden, SavedLun, Shape, name_for};
-use super::model::{Captured, CapturedLun, Lab, Scope, Source};
+use super::model::{Captured, CapturedLun, Scope, Source};
 use super::reader::{ReadError, Reader};
 use super::transfer::{Nowhere, put, receive};
 use super::verify::check_base;
 use crate::image::copy::{Before, Copier};
 use crate::limits::MAX_CHAIN_DEPTH;
+use crate::store::lun_folder::StoredState;
 use crate::volume::host;
 use crate::volume::parallel::parallel_map;
 
@@ -101,32 +102,51 @@ pub fn create(
         true => BackupError::OpenFiles(error.into()),
         false => error,
     })?;
-    if let Err(error) = note_deleted(directory, &captured.lab) {
+    if let Err(error) = note_deleted(directory, &captured) {
         created.notes.push(format!("`prune` will keep the backups of deleted disks for now: {error}"));
     }
+    directory.keep_reserve();
     created.notes.extend(note_on_holes(directory, &created));
     Ok(created)
 }
 
 /// Records which disks of earlier backups the server no longer has. Those of other labs, which may share the
 /// directory, stay as they are.
-fn note_deleted(directory: &mut Directory, lab: &Lab) -> Result<(), BackupError> {
+fn note_deleted(directory: &mut Directory, captured: &Captured) -> Result<(), BackupError> {
+    let lab = &captured.lab;
     let mut history = directory.history.clone();
     history.deleted.clear();
     let mut seen = BTreeSet::new();
     for backup in directory.intact() {
-        let shares_disk = backup.luns.iter().any(|lun| lab.served.contains(&lun.disk.state.naa));
-        for disk in backup.luns.iter().map(|lun| &lun.disk).filter(|disk| seen.insert(&disk.state.naa)) {
-            let naa = &disk.state.naa;
-            let target = disk.lun.rsplit_once('/').unwrap_or_default().0;
+        let is_own = backup.luns.iter().any(|lun| lab.served.contains(&lun.disk.state.naa));
+        for lun in &backup.luns {
+            let naa = &lun.disk.state.naa;
+            if !seen.insert(naa) || lab.served.contains(naa) {
+                continue;
+            }
             let was_deleted = directory.history.deleted.get(naa).is_some_and(|last| *last >= backup.number);
-            let is_missed = (shares_disk || lab.targets.contains(target)) && !lab.failed.contains(&disk.lun);
-            if !lab.served.contains(naa) && (was_deleted || is_missed) {
+            let is_missed = !lab.failed.contains(&lun.disk.lun) && (is_own || was_superseded(lun, captured));
+            if was_deleted || is_missed {
                 history.deleted.insert(naa.clone(), backup.number);
             }
         }
     }
     directory.save_history(history)
+}
+
+/// Whether `lun`, whose backup shares no disk with the server, was the server's all the same. A target's name
+/// does not prove that, so its state must be gone from a directory that the server still uses.
+fn was_superseded(lun: &SavedLun, captured: &Captured) -> bool {
+    let disk = &lun.disk;
+    let target = disk.lun.rsplit_once('/').unwrap_or_default().0;
+    let is_beside =
+        |other: &CapturedLun| other.disk.state_directory.parent() == disk.state_directory.parent();
+    let is_gone = match StoredState::at(&disk.state_directory) {
+        Some(state) => state.identity.naa.to_string() != disk.state.naa,
+        // It may also be unreadable.
+        None => disk.state_directory.try_exists().is_ok_and(|exists| !exists),
+    };
+    is_gone && captured.lab.targets.contains(target) && captured.luns.iter().any(is_beside)
 }
 
 /// Explains a large backup on a file system without holes. Elsewhere, each image has some among its metadata.
@@ -214,8 +234,7 @@ impl<'a> Run<'a> {
         }
         if luns.len() < captured.luns.len() {
             self.manifest.restrict_config()?;
-            let of_luns = self.manifest.luns.iter().filter_map(|lun| lun.golden.as_ref());
-            self.manifest.goldens = self.manifest.goldens_of(of_luns).into_iter().cloned().collect();
+            self.manifest.goldens = self.manifest.goldens_of_luns().into_iter().cloned().collect();
         }
         let mut goldens = Vec::new();
         for (golden, Progress { id, read, stored }) in captured.goldens.iter().zip(self.goldens) {

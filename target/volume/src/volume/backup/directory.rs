@@ -7,13 +7,14 @@
 //! | `N-NAME.vhdx` | One of its images |
 //! | `golden-ID.vhdx` | A golden image |
 //! | `history.json` | What the manifests cannot show: the numbers of removed backups, and the disks that were deleted |
+//! | `.lunkeep-reserve` | Space that `prune` gives up in order to work on a full file system |
 //! | `backup-N.damaged`, `golden-ID.damaged` | `verify` has found damage, so `create` checks these images before it builds on them |
 //! | `golden-ID.unlisted` | Marks a new golden image as garbage, unless a manifest lists it by now |
 //! | `*.partial` | Incomplete. Without `backup-N.json`, `backup-N.json.partial` lists images that are garbage. |
 //!
 //! No other file is ever removed, whatever its name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,9 +30,14 @@ use super::manifest::{self, Image, Manifest, SavedLun};
 use crate::backend::file::{HostFile, host_children};
 use crate::image::Format;
 use crate::store::record::Record;
+use crate::volume::owner::Owner;
+use crate::volume::space;
 
 const SERIES: &str = "lunkeep-backups.json";
 const HISTORY: &str = "history.json";
+const RESERVE: &str = ".lunkeep-reserve";
+/// Room for the metadata that a merge writes. The reserve also has room for two manifests.
+const RESERVE_LEN: u64 = 512 << 10;
 const GOLDEN: &str = "golden-";
 pub(super) const UNLISTED: &str = "unlisted";
 /// Held by `create` and `prune`.
@@ -178,8 +184,21 @@ impl Directory {
     }
 
     /// The manifests that can be read, the newest first. Some may have only layers.
-    pub fn intact(&self) -> impl Iterator<Item = &Manifest> {
+    pub(super) fn intact(&self) -> impl Iterator<Item = &Manifest> {
         self.manifests.values().rev().flatten()
+    }
+
+    /// The files that belong to no backup any more, but that later backups may read.
+    pub fn layers(&self) -> BTreeSet<PathBuf> {
+        let mut layers = BTreeSet::new();
+        for manifest in self.intact() {
+            layers.extend(manifest.layers.iter().map(|lun| self.path_of(manifest, Image::Lun(lun))));
+            layers.extend(manifest.goldens.iter().map(|golden| self.golden_path(&golden.id)));
+        }
+        for golden in self.intact().flat_map(Manifest::goldens_of_luns) {
+            layers.remove(&self.golden_path(&golden.id));
+        }
+        layers
     }
 
     /// The newest readable backup of the LUN `naa`.
@@ -255,8 +274,8 @@ impl Directory {
         image: Image<'a>,
     ) -> impl Iterator<Item = Result<Link<'a>, BackupError>> {
         let mut next = Some(Ok((backup, image)));
-        // The lowest backup of a merge in which the next image takes part.
-        let mut down_to = None;
+        // How many of the next images take part in a merge.
+        let mut depth = 0_usize;
         std::iter::from_fn(move || {
             let (backup, image) = match next.take()? {
                 Ok(found) => found,
@@ -267,10 +286,11 @@ impl Directory {
                 Image::Lun(_) => self.damage_marker(backup.number),
                 Image::Golden(_) => path.with_extension("damaged"),
             };
-            let link =
-                Link { number: backup.number, path, image, is_being_merged: down_to.is_some(), marker };
-            down_to = image.merge().map(|merge| merge.down_to).or(down_to);
-            down_to = down_to.filter(|lowest| image.base().is_some_and(|(base, _)| base >= *lowest));
+            let link = Link { number: backup.number, path, image, is_being_merged: depth > 0, marker };
+            depth = match image.merge() {
+                Some(merge) if depth == 0 => merge.depth,
+                _ => depth.saturating_sub(1),
+            };
             next = self.parent(backup, image).transpose();
             Some(Ok(link))
         })
@@ -332,6 +352,17 @@ impl Directory {
             self.manifests.remove(number);
         }
         self.remove_garbage()
+    }
+
+    pub(super) fn keep_reserve(&self) {
+        let path = self.path.join(RESERVE);
+        let newest = self.manifest_path(self.last_number()).metadata();
+        space::allocate(&path, RESERVE_LEN + 2 * newest.map_or(0, |found| found.len()));
+        Owner::of(&self.path).give(&path);
+    }
+
+    pub(super) fn use_reserve(&self) {
+        space::use_if_short(&self.path.join(RESERVE));
     }
 
     /// Makes all changes of names durable.

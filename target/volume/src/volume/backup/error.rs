@@ -39,7 +39,7 @@ pub enum BackupError {
     Missing(PathBuf),
     #[error("{} is on {}, which is not mounted. Mount it, or begin again with --init", path.display(), point.display())]
     Unmounted { path: PathBuf, point: PathBuf },
-    #[error("no LUN was backed up:\n{}", .0.join("\n"))]
+    #[error("{}", .0.join("; "))]
     NothingSaved(Vec<String>),
     #[error(
         "{} was written while its internal snapshots were copied, and keeps its content. Stop the hosts that use it, \
@@ -106,7 +106,8 @@ pub enum BackupError {
     )]
     OtherDisk { name: String, earlier: String },
     #[error(
-        "{} was removed while it is served. Run `ctl lun remove {lun}`, restore it, and add it again",
+        "{} was removed while it is served. Rescue its data with `ctl lun convert`, or run `ctl lun remove \
+         {lun} --force`, restore it, and add it again",
         path.display()
     )]
     Unlinked { lun: String, path: PathBuf },

@@ -23,14 +23,15 @@ use super::verify::Checker;
 use super::{Observer, image, names};
 use crate::backend::file::host_file::mark;
 use crate::backend::file::new_file::{Existing, NewFile, Released, folder_of};
-use crate::backend::file::{HostFile, ParentFolders};
+use crate::backend::file::{HostFile, ParentFolders, host_children};
 use crate::image::{Access, Format};
 use crate::limits::MAX_CHAIN_DEPTH;
 use crate::store::lun_folder::relocation::{self, Gone};
 use crate::store::lun_folder::{StoredState, beside};
-use crate::store::snapshots::refuse_pending;
+use crate::store::snapshots::{self, Catalog, refuse_pending};
 use crate::store::{LunFolder, StateLocation};
 use crate::volume::change::destination::Destination;
+use crate::volume::change::relocate::refuse_unmounted;
 use crate::volume::change::snapshots::replace::{claim_record, keep_epoch};
 use crate::volume::create::new_image::{Extras, settings};
 use crate::volume::error::VolumeError;
@@ -250,6 +251,9 @@ impl<'a> Choice<'a> {
         let recorded = state.as_ref().and_then(|state| state.image.as_ref()).map(|image| image.format);
         let is_file = path.metadata().map_or(!path.starts_with("/dev"), |found| found.is_file());
         let format = recorded.or(self.format()).filter(|_| is_file).ok_or_else(|| self.not_a_file())?;
+        if !path.exists() {
+            refuse_unmounted(&path, &StateLocation::BesideImage).map_err(named)?;
+        }
         let Some(state) = state else {
             let layout = self.layout_for(&path, format);
             self.recreate(&path, &layout, fencing, observer)?;
@@ -342,8 +346,8 @@ impl<'a> Choice<'a> {
         ))
     }
 
-    /// The layout for an image that is missing or unreadable. It stays a clone if a server can find its golden
-    /// image without being told.
+    /// The layout for an image that is missing or unreadable. It stays based on its latest snapshot, or else on
+    /// its golden image, if a server can find that without being told.
     fn layout_for(&self, path: &Path, format: Format) -> Layout {
         let Shape { size, logical_block, .. } = self.lun.disk.shape();
         let is_usable = |golden: &PathBuf| {
@@ -353,13 +357,20 @@ impl<'a> Choice<'a> {
                 && images::open(&spec, Access::ReadOnly, &Arc::default())
                     .is_ok_and(|it| it.disk.geometry().size <= size)
         };
+        let catalog = Catalog::load(path).ok().flatten().unwrap_or_default();
+        let entries = catalog.snapshots.iter().rev().filter(|entry| !entry.deleting);
+        let own = entries.filter_map(|entry| {
+            let file = snapshots::file_of(path, &entry.name);
+            let identity = host_children::identity_at(&file, format).ok()?;
+            (identity.to_string() == entry.identity).then_some(file)
+        });
         Layout {
             format,
             size,
             logical_block,
             fixed: false,
             block_size: None,
-            parents: Vec::from_iter(self.golden().filter(is_usable)),
+            parents: Vec::from_iter(own.chain(self.golden()).find(is_usable)),
         }
     }
 

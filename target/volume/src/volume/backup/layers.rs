@@ -1,5 +1,7 @@
 //! Merges the layers that removed backups have left with the image above them.
 //!
+//! A golden image that no backup has any more counts as a layer too.
+//!
 //! The newer data is written into the oldest file, which then takes the image's name and identity. That needs room
 //! only for blocks that the oldest file lacks, and the image's children stay valid.
 //!
@@ -11,7 +13,7 @@
 //!
 //! Layers that cannot be merged now stay as they are. Their backups are complete either way.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -43,8 +45,9 @@ struct Stack<'a> {
 }
 
 struct Layer {
-    number: u64,
     path: PathBuf,
+    /// Whether a manifest can give the image this layer's parent.
+    can_be_lowest: bool,
     /// Its own parent, unless that is a golden image.
     base: Option<Base>,
 }
@@ -57,19 +60,21 @@ struct Entry<'a> {
     merge: Option<Merge>,
 }
 
-/// Merges all layers that can be. Returns a note for each obstacle.
+/// Merges all layers that can be. `needed` has the files that backups read. Returns a note for each obstacle.
 pub(super) fn merge_all(
     directory: &mut Directory,
+    needed: &HashSet<PathBuf>,
     checker: &mut Checker<'_>,
     observer: Observer<'_>,
 ) -> Result<Vec<String>, BackupError> {
-    let mergeable = mergeable_layers(directory);
+    let mergeable = mergeable_layers(directory, needed);
     let mut notes = Vec::new();
     for number in Vec::from_iter(directory.intact().map(|manifest| manifest.number)).into_iter().rev() {
         let manifest = directory.backup(number)?.clone();
         let mut of_luns = Vec::new();
         let mut groups = Vec::new();
-        for image in manifest.images() {
+        for image in manifest.images().filter(|image| needed.contains(&directory.path_of(&manifest, *image)))
+        {
             match (stack_of(directory, &manifest, image, &mergeable), image) {
                 (None, _) => {}
                 // The others may read a golden image, so it is merged alone.
@@ -91,18 +96,21 @@ pub(super) fn merge_all(
 }
 
 /// The files of the layers that have one child, and take no part in an unfinished merge.
-fn mergeable_layers(directory: &Directory) -> HashSet<PathBuf> {
+fn mergeable_layers(directory: &Directory, needed: &HashSet<PathBuf>) -> BTreeSet<PathBuf> {
     let mut children = HashMap::<PathBuf, HashSet<PathBuf>>::new();
-    let mut layers = HashSet::new();
+    let mut layers = directory.layers();
     for manifest in directory.intact() {
         for image in manifest.images() {
-            if let Ok(Some((base, parent))) = directory.parent(manifest, image) {
-                let of_parent = children.entry(directory.path_of(base, parent)).or_default();
-                of_parent.insert(directory.path_of(manifest, image));
+            let path = directory.path_of(manifest, image);
+            if image.merge().is_some() {
+                layers.remove(&path);
+            }
+            if needed.contains(&path)
+                && let Ok(Some((base, parent))) = directory.parent(manifest, image)
+            {
+                children.entry(directory.path_of(base, parent)).or_default().insert(path);
             }
         }
-        let finished = manifest.layers.iter().filter(|layer| layer.merge.is_none());
-        layers.extend(finished.map(|layer| directory.path_of(manifest, Image::Lun(layer))));
     }
     layers.retain(|layer| children.get(layer).is_some_and(|children| children.len() == 1));
     layers
@@ -113,28 +121,30 @@ fn stack_of<'a>(
     directory: &Directory,
     manifest: &Manifest,
     image: Image<'a>,
-    mergeable: &HashSet<PathBuf>,
+    mergeable: &BTreeSet<PathBuf>,
 ) -> Option<Stack<'a>> {
     let path = directory.path_of(manifest, image);
     if mergeable.contains(&path) {
         return None;
     }
+    let own_golden = image.golden().map(|id| directory.golden_path(id));
     let mut layers = Vec::new();
     for link in directory.links(manifest, image).skip(1).map_while(Result::ok) {
-        let base = base_of(link.image);
-        // A disk that is no longer a clone must not get a golden image as its parent again.
-        let fits = base.is_some() || link.image.golden() == image.golden();
-        let belongs = if image.merge().is_some() {
-            link.is_being_merged
-        } else {
-            fits && mergeable.contains(&link.path)
-        };
-        if !belongs {
+        let is_free = mergeable.contains(&link.path) && Some(&link.path) != own_golden.as_ref();
+        if !(if image.merge().is_some() { link.is_being_merged } else { is_free }) {
             break;
         }
-        layers.push(Layer { number: link.number, path: link.path, base });
+        // The entry of a LUN can name only its own earlier image, or its own golden image.
+        let can_be_lowest = match (link.image.base(), image) {
+            (Some((_, naa)), Image::Lun(lun)) => naa == lun.disk.state.naa,
+            (Some(_), Image::Golden(_)) => true,
+            (None, _) => link.image.golden() == image.golden(),
+        };
+        layers.push(Layer { path: link.path, can_be_lowest, base: base_of(link.image) });
     }
-    (!layers.is_empty()).then_some(Stack { image, path, layers })
+    let mut stack = Stack { image, path, layers };
+    stack.end_at_valid_layer();
+    (!stack.layers.is_empty()).then_some(stack)
 }
 
 fn base_of(image: Image<'_>) -> Option<Base> {
@@ -181,6 +191,10 @@ impl<'a> Stack<'a> {
         std::iter::once(&*self.path).chain(layers).collect()
     }
 
+    fn end_at_valid_layer(&mut self) {
+        while self.layers.pop_if(|lowest| !lowest.can_be_lowest).is_some() {}
+    }
+
     /// Why its files must not be written now.
     fn obstacle(&self) -> Option<String> {
         for path in self.files() {
@@ -221,6 +235,7 @@ impl<'a> Stack<'a> {
                 format!("{file} stays for later backups, because merging it needs {needed} more free space")
             });
             self.layers.pop();
+            self.end_at_valid_layer();
         }
         Ok(note)
     }
@@ -230,7 +245,7 @@ impl<'a> Stack<'a> {
             begun.clone()
         } else {
             let digest = checksum::of_content(&*image::open(&self.path)?.disk, &self.path, observer)?;
-            Merge { down_to: self.layers.last().map_or(0, |lowest| lowest.number), digest }
+            Merge { depth: self.layers.len(), digest }
         };
         let file = self.image.checksum().clone();
         Ok(Entry { image: self.image, base: base_of(self.image), file, merge: Some(merge) })

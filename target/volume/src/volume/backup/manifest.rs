@@ -31,7 +31,7 @@ pub struct Manifest {
     pub luns: Vec<SavedLun>,
     /// Images that `prune` has removed from the backup, but that are still the parents of others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub layers: Vec<SavedLun>,
+    pub(super) layers: Vec<SavedLun>,
     /// The golden images of those and of each other, the oldest ancestor first. Backups share their files.
     #[serde(default)]
     pub goldens: Vec<SavedGolden>,
@@ -92,8 +92,8 @@ pub struct SavedGolden {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Merge {
-    /// The backup that has the lowest of those layers.
-    pub(super) down_to: u64,
+    /// The number of those layers.
+    pub(super) depth: usize,
     /// The [digest](super::checksum::of_content) of the disk, which no step of the merge changes.
     pub(super) digest: String,
 }
@@ -229,7 +229,10 @@ impl Manifest {
     }
 
     /// The golden images `ids` and those that they are cloned from, the oldest ancestor first.
-    pub fn goldens_of<'a>(&'a self, ids: impl IntoIterator<Item = &'a String>) -> Vec<&'a SavedGolden> {
+    pub(super) fn goldens_of<'a>(
+        &'a self,
+        ids: impl IntoIterator<Item = &'a String>,
+    ) -> Vec<&'a SavedGolden> {
         let mut wanted = Vec::from_iter(ids);
         for golden in self.goldens.iter().rev() {
             if wanted.contains(&&golden.id) {
@@ -237,6 +240,11 @@ impl Manifest {
             }
         }
         self.goldens.iter().filter(|golden| wanted.contains(&&golden.id)).collect()
+    }
+
+    /// The golden images that a restore of this backup needs. Its others belong to layers.
+    pub fn goldens_of_luns(&self) -> Vec<&SavedGolden> {
+        self.goldens_of(self.luns.iter().filter_map(|lun| lun.golden.as_ref()))
     }
 
     /// Its golden images, LUNs and layers. Each comes after its parent.

@@ -109,6 +109,13 @@ impl Plan {
             && self.reduced.get(&number).is_none_or(|disks| disks.contains(&lun.disk.state.naa))
     }
 
+    /// Keeps all of the backup `number` after all.
+    fn spare(&mut self, number: u64, reason: &BackupError) {
+        self.removed.remove(&number);
+        self.reduced.remove(&number);
+        self.notes.push(format!("backup {number} stays for now: {reason}"));
+    }
+
     fn changes(&self, number: u64) -> bool {
         self.removed.contains(&number) || self.reduced.contains_key(&number)
     }
@@ -122,28 +129,34 @@ pub fn prune(
 ) -> Result<Plan, BackupError> {
     let mut plan = Plan::of(directory, choice)?;
     let mut checker = Checker::new(observer);
+    let is_by_rules = matches!(choice, Choice::Keep(_));
     check_readable(directory, &plan)?;
-    check_unused(directory, &plan)?;
-    check_kept(directory, &plan, matches!(choice, Choice::Keep(_)), &mut checker)?;
+    let mut dependents = Dependents::default();
+    while let Some((number, error)) = first_in_use(directory, &plan, &mut dependents) {
+        if !is_by_rules || !plan.changes(number) {
+            return Err(error);
+        }
+        plan.spare(number, &error);
+    }
+    check_kept(directory, &plan, is_by_rules, &mut checker)?;
+    directory.use_reserve();
     let mut work = || {
         sweep(directory, &plan)?;
         // A merge can make room for another, or finish what has stood in its way.
         loop {
-            let before = count_layers(directory);
-            let notes = layers::merge_all(directory, &mut checker, observer)?;
+            let before = directory.layers().len();
+            let needed = needed_files(directory, &Plan::default());
+            let notes = layers::merge_all(directory, &needed, &mut checker, observer)?;
             sweep(directory, &Plan::default())?;
-            if count_layers(directory) == before {
+            if directory.layers().len() == before {
                 return Ok::<_, BackupError>(notes);
             }
         }
     };
     let notes = work().inspect_err(|_| drop(directory.remove_garbage()))?;
+    directory.keep_reserve();
     plan.notes.extend(notes);
     Ok(plan)
-}
-
-fn count_layers(directory: &Directory) -> usize {
-    directory.intact().map(|manifest| manifest.layers.len()).sum()
 }
 
 /// A kept backup with an unreadable manifest may be based on any earlier one.
@@ -163,37 +176,44 @@ fn check_readable(directory: &Directory, plan: &Plan) -> Result<(), BackupError>
     Ok(())
 }
 
-/// Checks that nothing uses the images that are to be removed, except other backups in this directory.
-fn check_unused(directory: &Directory, plan: &Plan) -> Result<(), BackupError> {
-    let mut is_kept = BTreeMap::<PathBuf, bool>::new();
+/// Finds a file that is to be removed or merged, but that something other than a backup uses. Also returns the
+/// manifest that lists it.
+fn first_in_use(
+    directory: &Directory,
+    plan: &Plan,
+    dependents: &mut Dependents,
+) -> Option<(u64, BackupError)> {
+    let mut listed_in = BTreeMap::new();
+    let mut kept = HashSet::new();
     for manifest in directory.intact() {
-        let kept = Vec::from_iter(manifest.luns.iter().filter(|lun| plan.keeps(manifest.number, lun)));
-        let goldens = manifest.goldens_of(kept.iter().filter_map(|lun| lun.golden.as_ref()));
+        kept.extend(kept_images(manifest, plan).map(|image| directory.path_of(manifest, image)));
         for image in manifest.images() {
-            *is_kept.entry(directory.path_of(manifest, image)).or_default() |= match image {
-                Image::Lun(lun) => plan.keeps(manifest.number, lun),
-                Image::Golden(golden) => {
-                    !plan.changes(manifest.number) || goldens.iter().any(|kept| kept.id == golden.id)
-                }
-            };
+            listed_in.entry(directory.path_of(manifest, image)).or_insert(manifest.number);
         }
     }
-    let own = Vec::from_iter(is_kept.keys().cloned());
+    let own = Vec::from_iter(listed_in.keys().cloned());
     let needed = needed_files(directory, plan);
-    let mut dependents = Dependents::default();
-    for (path, _) in is_kept.iter().filter(|(_, is_kept)| !**is_kept) {
+    for (path, &number) in listed_in.iter().filter(|(path, _)| !kept.contains(*path)) {
         // No child could use a damaged image as its parent.
         let Ok(id) = host_children::identity_at(path, Format::Vhdx) else { continue };
-        let children = dependents.protect_children(path, Format::Vhdx, id, &own);
-        children.map_err(|error| error.against_removal().about("nothing was removed")).map_err(at(path))?;
+        if let Err(error) = dependents.protect_children(path, Format::Vhdx, id, &own) {
+            return Some((number, at(path)(error.against_removal())));
+        }
         // A needed image stays as a layer for as long as it is open.
         if !needed.contains(path)
             && let Err(in_use @ HostFileError::InUse { .. }) = HostFile::open(path, Access::ReadWrite)
         {
-            return Err(named(in_use));
+            return Some((number, named(in_use)));
         }
     }
-    Ok(())
+    None
+}
+
+/// The LUNs of `manifest` that `plan` keeps, and their golden images.
+fn kept_images<'a>(manifest: &'a Manifest, plan: &Plan) -> impl Iterator<Item = Image<'a>> + use<'a> {
+    let luns = Vec::from_iter(manifest.luns.iter().filter(|lun| plan.keeps(manifest.number, lun)));
+    let goldens = manifest.goldens_of(luns.iter().filter_map(|lun| lun.golden.as_ref()));
+    luns.into_iter().map(Image::Lun).chain(goldens.into_iter().map(Image::Golden))
 }
 
 /// Verifies the backups that stay: all if rules remove old ones, and otherwise those that lose a parent.
@@ -220,9 +240,7 @@ fn check_kept(
 fn needed_files(directory: &Directory, plan: &Plan) -> HashSet<PathBuf> {
     let mut needed = HashSet::new();
     for backup in directory.intact() {
-        let kept = Vec::from_iter(backup.luns.iter().filter(|lun| plan.keeps(backup.number, lun)));
-        let goldens = backup.goldens_of(kept.iter().filter_map(|lun| lun.golden.as_ref()));
-        for image in kept.into_iter().map(Image::Lun).chain(goldens.into_iter().map(Image::Golden)) {
+        for image in kept_images(backup, plan) {
             needed.extend(directory.links(backup, image).map_while(Result::ok).map(|link| link.path));
         }
     }

@@ -11,7 +11,7 @@ use super::model::{Scope, Source};
 /// The route that is upgraded.
 pub const PATH: &str = "/v1/backups/capture";
 /// The value of the header `Upgrade`.
-pub const PROTOCOL: &str = "lunkeep-backup/2";
+pub const PROTOCOL: &str = "lunkeep-backup/1";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Command {

@@ -122,7 +122,11 @@ fn prune_keeps_data_of_remaining_backups() {
     folder.write("dir/backup-2.json", manifest);
 
     PROGRAMS.target_in(&folder, "image create --parent dir/1-a.vhdx clone.vhdx").expect_success();
-    assert_refused("clone.vhdx is based on it");
+    assert_fails(&PROGRAMS.target_in(&folder, "backup prune dir --remove 1"), "clone.vhdx is based on it");
+    let pruned = backup(&folder, "prune dir --keep 1");
+    assert!(pruned["notes"][0].as_str().unwrap().contains("clone.vhdx is based on it"), "{pruned}");
+    assert_eq!(numbers(&folder, "dir"), [1, 3]);
+    Model::new(0, 1).assert_in(&folder, "clone.vhdx");
 }
 
 /// By default, a restore marks the LUN's reservations as lost, so that it rejects writes. Backing up that LUN

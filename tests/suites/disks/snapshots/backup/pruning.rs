@@ -67,6 +67,47 @@ fn deleted_disk_keeps_only_itself_and_expires_but_a_failed_one_stays() {
 }
 
 #[test]
+fn lab_with_the_same_target_name_does_not_delete_another_labs_disks() {
+    let folder = Folder::new();
+    let back_up = |disk: &str| {
+        let target = serve(&folder, &[disk]);
+        create(&folder, &target, "dir --keep 1 --keep-deleted 0");
+        target.stop();
+    };
+    folder.shell("mkdir away");
+    back_up("away/a.raw,size=1M");
+    // As on a file system that is not mounted.
+    folder.shell("rm -r away/*");
+    back_up("b.raw,size=1M");
+    back_up("c.raw,size=1M");
+    assert_eq!(numbers(&folder, "dir"), [1, 2, 3]);
+
+    folder.shell("rm -r c.raw*");
+    back_up("c.raw,size=1M");
+    assert_eq!(numbers(&folder, "dir"), [1, 2, 4]);
+}
+
+#[test]
+fn short_lived_clones_of_a_served_disk_leave_nothing_behind() {
+    let folder = Folder::new();
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=1M"]), Model::new(0, 1));
+    for night in 1..=6 {
+        model.write(&target, 4 * usize::from(night), 512, night);
+        PROGRAMS.ctl(&target, &["lun", "clone", "0", &folder.name(&format!("t{night}.vhdx"))]);
+        create(&folder, &target, "dir --keep 1 --keep-deleted 0");
+        PROGRAMS.ctl(&target, &["lun", "delete", "1", "--force"]);
+        PROGRAMS.ctl(&target, &["snapshot", "delete", &format!("for-t{night}")]);
+        assert_eq!(images(&folder.file("dir")).len(), 3, "night {night}");
+        model.assert_in(&folder, &format!("dir/{night}-t{night}.vhdx"));
+    }
+    create(&folder, &target, "dir --keep 1 --keep-deleted 0");
+    assert_eq!(images(&folder.file("dir")), ["7-a.vhdx"]);
+    backup(&folder, "verify dir");
+    model.assert_in(&folder, "dir/7-a.vhdx");
+    target.stop();
+}
+
+#[test]
 fn other_files_stay_and_numbers_are_not_reused() {
     let folder = Folder::new();
     let target = serve(&folder, &["a.vhdx,size=1M"]);
@@ -133,8 +174,10 @@ fn prune_needs_no_room_for_a_second_copy() {
     assert!(pruned["notes"][0].as_str().unwrap().contains("1-a.vhdx stays"), "{pruned}");
     assert_eq!(numbers(&folder, "tmpfs/dir"), [2, 3]);
 
-    backup(&folder, "prune tmpfs/dir --keep 1");
-    assert!(images(&dir) == ["3-a.vhdx"] && usage(&dir) < 17 * MIB);
+    fill_up_to(drive.name("rest").as_ref(), 0);
+    let pruned = backup(&folder, "prune tmpfs/dir --keep 1");
+    assert_eq!(images(&dir), ["3-a.vhdx"], "{pruned}");
+    assert!(usage(&dir) < 17 * MIB, "{}", usage(&dir));
     backup(&folder, "verify tmpfs/dir");
     model.assert_in(&folder, "tmpfs/dir/3-a.vhdx");
 }
@@ -154,7 +197,7 @@ fn damage_is_found_in_the_middle_of_a_merge() {
     target.stop();
     // The first two renames are those of the manifests.
     assert!(!failures::succeeds(&folder, "prune dir --keep 1", ("/^rename", 3)));
-    assert!(fs::read_to_string(folder.file("dir/backup-2.json")).unwrap().contains("down_to"));
+    assert!(fs::read_to_string(folder.file("dir/backup-2.json")).unwrap().contains("depth"));
     backup(&folder, "verify dir");
     failures::flip(&folder.file("dir/1-a.vhdx"), 4 * MIB);
     assert_fails(&PROGRAMS.target_in(&folder, "backup verify dir"), "is damaged");

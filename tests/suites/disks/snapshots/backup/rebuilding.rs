@@ -52,6 +52,25 @@ fn vhd_and_vhdx_keep_their_options() {
 }
 
 #[test]
+fn damaged_image_keeps_its_snapshots() {
+    let folder = Folder::new();
+    let (target, mut model) = (serve(&folder, &["a.vhdx,size=1M"]), Model::new(0, 1));
+    model.write(&target, 0, 8, 1);
+    PROGRAMS.ctl(&target, &["snapshot", "create", "mine"]);
+    let snapshot = model.clone();
+    model.write(&target, 4, 8, 2);
+    create(&folder, &target, "dir");
+    target.stop();
+    folder.shell("truncate -s 100 a.vhdx");
+    backup(&folder, "restore dir --socket none --in-place a.vhdx");
+    let target = serve(&folder, &["a.vhdx"]);
+    model.assert_served(&target);
+    PROGRAMS.ctl(&target, &["snapshot", "revert", "mine"]);
+    snapshot.assert_served(&target);
+    target.stop();
+}
+
+#[test]
 fn raw_image_keeps_its_name_allocation_and_last_bytes() {
     let folder = Folder::new();
     let content = [&vec![0; 1 << 20][..], b"signature"].concat();

@@ -77,6 +77,35 @@ fn luns_that_are_too_large_for_the_format_or_the_drive_do_not_stop_the_others() 
     copy.stop();
 }
 
+#[test]
+#[ignore = "system tier"] // It mounts a file system.
+fn nothing_is_saved_or_restored_beneath_a_missing_mount() {
+    let folder = Folder::new();
+    let Some(drive) = Mount::ext4(&folder, &folder.name("drive.img")) else { return };
+    let point = drive.path().to_owned();
+    let run = |line: &str| {
+        let mut command = Command::new(PROGRAMS.target);
+        command
+            .args(line.split(' '))
+            .current_dir(folder.path())
+            .env("LUNKEEP_TGTD_STATE", folder.file("index"));
+        command
+    };
+    let target =
+        Target::start(run(&format!("serve --json --listen 127.0.0.1:0 --disk {point}/a.raw,size=1M")));
+    create(&folder, &target, "dir");
+    target.stop();
+    drop(drive);
+    fs::create_dir_all(&point).unwrap();
+    let restore = format!("backup restore dir --socket none --in-place {point}/a.raw");
+    assert_fails(&process::run(&mut run(&restore), TIMEOUT), "is not mounted");
+    let target = serve(&folder, &["b.raw,size=1M"]);
+    let create = format!("backup create {point}/dir --socket {}", target.socket());
+    assert_fails(&process::run(&mut run(&create), TIMEOUT), "is not mounted");
+    assert_eq!(names(point.as_ref()), [""; 0]);
+    target.stop();
+}
+
 /// Runs `lunkeep-target LINE` in `folder` as nobody.
 fn as_nobody(folder: &Folder, line: &str) -> Command {
     let mut command = foreign::command("setpriv");

@@ -20,6 +20,8 @@ struct Year<'a> {
     /// The backup directory, relative to `folder`.
     dir: &'a str,
     disks: BTreeMap<u8, Model>,
+    /// The snapshot of the first disk on which each of its clones is based.
+    snapshots: BTreeMap<u8, String>,
     /// The disks at each backup that exists.
     saved: BTreeMap<u64, BTreeMap<u8, Model>>,
     last_number: u64,
@@ -45,7 +47,7 @@ impl Year<'_> {
             let disk = format!("{file},{options}");
             PROGRAMS.ctl(&self.target, &["lun", "add", &disk, "--number", &free.to_string(), "--force"]);
         };
-        match self.random.below(6) {
+        match self.random.below(8) {
             0 if has_room => {
                 add("size=1M");
                 self.disks.insert(free, Model::new(free, 1));
@@ -60,10 +62,22 @@ impl Year<'_> {
                 bytes.resize(bytes.len() + (1 << 20), 0);
                 PROGRAMS.ctl(&self.target, &["lun", "grow", &number, &bytes.len().to_string()]);
             }
-            3 => drop(PROGRAMS.ctl(&self.target, &["lun", "rename", &number, &file])),
-            4 if lun != 0 => {
+            // The first disk is the parent of clones, which would keep it from being renamed.
+            3 if lun != 0 => drop(PROGRAMS.ctl(&self.target, &["lun", "rename", &number, &file])),
+            4 if has_room => {
+                PROGRAMS.ctl(
+                    &self.target,
+                    &["lun", "clone", "0", &file, "--number", &free.to_string(), "--force"],
+                );
+                self.disks.insert(free, Model { lun: free, ..self.disks[&0].clone() });
+                self.snapshots.insert(free, format!("for-disk-{}", self.files));
+            }
+            5 | 6 if lun != 0 => {
                 PROGRAMS.ctl(&self.target, &["lun", "delete", &number, "--force"]);
                 self.disks.remove(&lun);
+                if let Some(snapshot) = self.snapshots.remove(&lun) {
+                    PROGRAMS.ctl(&self.target, &["snapshot", "delete", &snapshot]);
+                }
             }
             _ => {}
         }
@@ -112,7 +126,8 @@ impl Year<'_> {
         backup(self.folder, &format!("verify {}", self.dir));
         if is_pruned && !is_full {
             let listed = backup(self.folder, &format!("list {}", self.dir));
-            assert_eq!(listed["layers"], serde_json::json!([]), "day {day}");
+            // A layer stays while both a golden image and a later backup are based on it.
+            assert!(listed["layers"].as_array().unwrap().len() <= 2 * kept.len(), "day {day}: {listed}");
             assert!(usage(&dir) < USAGE_MAX && kept.len() < 20, "day {day}: {listed}");
         }
         let number = kept[self.random.index(kept.len())];
@@ -140,6 +155,7 @@ fn simulate(folder: &Folder, stride: usize, drive: Option<&Mount>) {
         random: Random::new(random::seed("year_of_backups")),
         dir: if drive.is_some() { "tmpfs/dir" } else { "dir" },
         disks: BTreeMap::from([(0, Model::new(0, 1))]),
+        snapshots: BTreeMap::new(),
         saved: BTreeMap::new(),
         last_number: 0,
         durations: BTreeMap::new(),
