@@ -163,7 +163,7 @@ fn prune_needs_no_room_for_a_second_copy() {
     let Some(drive) = Mount::tmpfs(&folder, "64M") else { return };
     let (target, mut model) = (serve(&folder, &["a.vhdx,size=32M"]), Model::new(0, 32));
     // The second backup has mostly new blocks, and the third overwrites all of them.
-    for (byte, mib) in [(1, 1), (2, 16), (3, 16)] {
+    for (byte, mib) in [(1, 4), (2, 16), (3, 16)] {
         model.write(&target, 0, mib << 10, byte);
         create(&folder, &target, "tmpfs/dir");
     }
