@@ -1,5 +1,6 @@
 //! `backup create`.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -60,38 +61,12 @@ pub(super) struct CreateArgs {
 #[derive(Serialize)]
 struct Report<'a> {
     #[serde(flatten)]
-    created: &'a Created,
+    created: Option<&'a Created>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pruned: Option<&'a Plan>,
 }
 
 pub(super) fn run(args: &CreateArgs, console: &Console, observer: Observer<'_>) -> Result<(), Failure> {
-    let created = back_up(args, observer);
-    // Pruning may make room for the next attempt.
-    let may_prune = matches!(created, Ok(_) | Err(Failure::Backup(BackupError::NothingSaved(_))));
-    let policy = args.keep.policy().filter(|_| may_prune);
-    let pruned = policy.map(|policy| prune::remove(&args.dir, &Choice::Keep(policy), observer)).transpose();
-    let plan = pruned.as_ref().ok().and_then(Option::as_ref);
-    let mut problems = Vec::new();
-    match created {
-        Ok(created) => {
-            let lines =
-                lines(&created, &args.dir).chain(plan.into_iter().flat_map(|plan| prune::lines(plan, false)));
-            console.print(&Report { created: &created, pruned: plan }, lines)?;
-            created.notes.iter().for_each(output::note);
-            problems.extend(created.skipped);
-        }
-        Err(Failure::Backup(BackupError::NothingSaved(reasons))) => problems.extend(reasons),
-        Err(failure) => return Err(failure),
-    }
-    plan.iter().flat_map(|plan| &plan.notes).for_each(output::note);
-    problems.extend(pruned.err().map(|failure| format!("old backups were not pruned: {failure}")));
-    let last = problems.pop();
-    problems.iter().for_each(output::error);
-    last.map_or(Ok(()), |problem| Err(Failure::Refused(problem)))
-}
-
-fn back_up(args: &CreateArgs, observer: Observer<'_>) -> Result<Created, Failure> {
     let (socket, temporary) = match &args.config {
         Some(config) => stopped::server_of(config)?,
         None => (args.place.socket()?, None),
@@ -100,9 +75,43 @@ fn back_up(args: &CreateArgs, observer: Observer<'_>) -> Result<Created, Failure
     let _ = rustix::process::setpriority_process(None, NICENESS);
     let client = Client::new(socket);
     let ServedDisks { disks } = client.get("/v1/backups/disks")?;
-    let disks = Vec::from_iter(disks.iter().map(|disk| &*disk.naa));
+    let disks = BTreeSet::from_iter(disks.into_iter().map(|disk| disk.naa));
+    let (created, mut problems) = match back_up(args, &client, &disks, observer) {
+        Ok(created) => (Some(created), Vec::new()),
+        // Pruning may make room for the next attempt.
+        Err(Failure::Backup(BackupError::NothingSaved(reasons))) => (None, reasons),
+        Err(failure) => return Err(failure),
+    };
+    drop(temporary);
+
+    let choice = args.keep.policy().map(|policy| Choice::Keep(policy, Some(&disks)));
+    let pruned = choice.map(|choice| prune::remove(&args.dir, &choice, observer)).transpose();
+    let plan = pruned.as_ref().ok().and_then(Option::as_ref);
+    if created.is_some() || plan.is_some() {
+        let of_backup = created.iter().flat_map(|created| lines(created, &args.dir));
+        let of_prune = plan.into_iter().flat_map(|plan| prune::lines(plan, false));
+        console.print(&Report { created: created.as_ref(), pruned: plan }, of_backup.chain(of_prune))?;
+    }
+    if let Some(created) = created {
+        created.notes.iter().for_each(output::note);
+        problems.extend(created.skipped);
+    }
+    plan.iter().flat_map(|plan| &plan.notes).for_each(output::note);
+    problems.extend(pruned.err().map(|failure| format!("old backups were not pruned: {failure}")));
+    let last = problems.pop();
+    problems.iter().for_each(output::error);
+    last.map_or(Ok(()), |problem| Err(Failure::Refused(problem)))
+}
+
+/// `disks` has the designators of all that the server serves.
+fn back_up(
+    args: &CreateArgs,
+    client: &Client,
+    disks: &BTreeSet<String>,
+    observer: Observer<'_>,
+) -> Result<Created, Failure> {
     if !args.init {
-        known::refuse_missing(&args.dir, &disks)?;
+        known::refuse_missing(&args.dir, disks)?;
     }
     let mut directory = Directory::open(&args.dir, Purpose::Add)?;
     let absolute = |path: &PathBuf| {
@@ -118,8 +127,7 @@ fn back_up(args: &CreateArgs, observer: Observer<'_>) -> Result<Created, Failure
     };
     let _ = observer("Waiting for the server", 0, 1);
     let created = create::create(&mut directory, client.capture(&request)?, args.full, observer)?;
-    known::remember(&directory, &disks);
-    drop(temporary);
+    known::remember(&directory, disks);
     Ok(created)
 }
 

@@ -70,7 +70,7 @@ struct Report<'a> {
 }
 
 pub(super) fn run(args: &PruneArgs, console: &Console, observer: Observer<'_>) -> Result<(), Failure> {
-    let choice = args.keep.policy().map_or(Choice::Remove(&args.remove), Choice::Keep);
+    let choice = args.keep.policy().map_or(Choice::Remove(&args.remove), |policy| Choice::Keep(policy, None));
     let plan = if args.check {
         Plan::of(&Directory::open(&args.dir, Purpose::List)?, &choice)?
     } else {

@@ -66,6 +66,12 @@ pub(super) fn to_borrow(folder: &Path) -> u64 {
     free.saturating_sub(reserve).max(free / 2)
 }
 
+/// The free space in `folder` with which [`to_borrow`] allows `bytes`.
+#[cfg(feature = "cli")]
+pub(super) fn to_lend(folder: &Path, bytes: u64) -> u64 {
+    bytes.saturating_add(free_and_reserve(folder).1.min(bytes))
+}
+
 /// A file system that does not report its size counts as unlimited.
 fn free_and_reserve(folder: &Path) -> (u64, u64) {
     let Some(found) = statvfs(folder).ok().filter(|found| found.f_blocks > 0) else { return (u64::MAX, 0) };

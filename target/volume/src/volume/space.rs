@@ -61,10 +61,22 @@ pub(crate) fn keep_state_reserve(folder: &Path) {
 }
 
 /// Preallocates a reserve of `len` bytes at `path`, unless it exists or space is short.
-pub(crate) fn allocate(path: &Path, len: u64) {
-    if available(path).is_none_or(|free| free < 2 * len) {
-        return;
+fn allocate(path: &Path, len: u64) {
+    if available(path).is_some_and(|free| free >= 2 * len) {
+        create_reserve(path, len);
     }
+}
+
+/// Like [`allocate`], but takes most of what is free if that is less. It is for a reserve that was just used.
+#[cfg(feature = "cli")]
+pub(crate) fn allocate_up_to(path: &Path, len: u64) {
+    if path.symlink_metadata().is_ok_and(|found| found.len() < len) {
+        drop(release(path));
+    }
+    create_reserve(path, len.min(available(path).unwrap_or(0) / 8 * 7));
+}
+
+fn create_reserve(path: &Path, len: u64) {
     // A copy of a reserve has lost its space.
     if path.symlink_metadata().is_ok_and(|found| found.len() > 0 && found.blocks() == 0) {
         drop(fs::remove_file(path));

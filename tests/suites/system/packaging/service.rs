@@ -92,9 +92,9 @@ mount --bind "$1" usr/bin/lunkeep-target
 mount --bind "$2" usr/bin/lunkeep-initiator
 
 # Of the services that this machine has, none is started.
-rm -rf etc/systemd/system etc/fstab etc/lunkeep var/lib/lunkeep{,-node,-target}
+rm -rf etc/systemd/system etc/fstab etc/lunkeep var/lib/lunkeep{,-backups,-node,-target}
 mkdir -p etc/systemd/system etc/lunkeep
-cp "$3/lunkeep-node.service" "$3/lunkeep-target.service" etc/systemd/system/
+cp "$3/lunkeep-node.service" "$3/lunkeep-target.service" "$3"/lunkeep-backup.* etc/systemd/system/
 echo a >etc/hostname
 (umask 077; head -c 32 /dev/urandom | base64 >etc/lunkeep/cluster.secret)
 cat >etc/lunkeep/cluster.toml <<'TOML'
@@ -226,6 +226,10 @@ until lunkeep-target ctl --socket /run/lunkeep/control.sock events | grep 'LUN 0
 lunkeep-initiator read $url --length 1M -o /run/back
 cmp /run/data /run/back
 [[ $(value MainPID) == "$server" ]]
+
+# The nightly backup.
+systemctl start lunkeep-backup.timer lunkeep-backup.service
+[[ -e /var/lib/lunkeep-backups/1-a.vhdx && $(systemctl show --property Triggers --value lunkeep-backup.timer) == lunkeep-backup.service ]]
 
 # The service and the commands of its user see each other's identities.
 "${user[@]}" lunkeep-target backup create backups --only 1

@@ -343,7 +343,10 @@ impl<'a> Run<'a> {
             clones.filter_map(|lun| directory.newest_with(&lun.disk.state.naa)?.1.golden.as_ref()).collect();
         let is_unchanged = |saved: &SavedGolden| golden.stamp.is_some() && saved.stamp == golden.stamp;
         let stored = || {
-            let all = directory.intact().flat_map(|backup| backup.goldens.iter().map(move |it| (backup, it)));
+            // One that only a layer lists may be about to receive a merge.
+            let of_backup =
+                |backup: &'a Manifest| backup.goldens_of_luns().into_iter().map(move |it| (backup, it));
+            let all = directory.intact().flat_map(of_backup);
             all.filter(|(_, saved)| saved.shape == golden.shape())
         };
         let is_likely = |saved: &SavedGolden| saved.path == golden.path || former.contains(&&saved.id);

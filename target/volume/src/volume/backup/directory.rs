@@ -106,6 +106,8 @@ impl Directory {
     pub fn open(named: &Path, purpose: Purpose) -> Result<Self, BackupError> {
         if purpose == Purpose::Add {
             make_private(named)?;
+        } else if named.try_exists().is_ok_and(|exists| !exists) {
+            return Err(BackupError::NotFound(named.into()));
         }
         let path = named.canonicalize().map_err(at(named))?;
         let names = names_in(&path)?;
@@ -357,7 +359,7 @@ impl Directory {
     pub(super) fn keep_reserve(&self) {
         let path = self.path.join(RESERVE);
         let newest = self.manifest_path(self.last_number()).metadata();
-        space::allocate(&path, RESERVE_LEN + 2 * newest.map_or(0, |found| found.len()));
+        space::allocate_up_to(&path, RESERVE_LEN + 2 * newest.map_or(0, |found| found.len()));
         Owner::of(&self.path).give(&path);
     }
 

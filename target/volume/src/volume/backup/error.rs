@@ -67,10 +67,15 @@ pub enum BackupError {
     )]
     Unusable { number: u64, source: Box<Self> },
     #[error(
-        "backup {number} would stay but is not intact, so nothing was removed: {source}. Unless you can repair that, \
-         make a new backup, and then remove this one with `backup prune --remove {number}`"
+        "a backup that would stay is not intact, so nothing was removed: {source}. Unless you can repair that, make \
+         sure that a newer backup is intact, and run `backup prune --remove {}`",
+        Vec::from_iter(numbers.iter().map(u64::to_string)).join(" ")
     )]
-    KeptIsDamaged { number: u64, source: Box<Self> },
+    KeptIsDamaged { numbers: Vec<u64>, source: Box<Self> },
+    #[error("the file system of {} is full; free 1 MiB, or remove the newest backup with --remove", .0.display())]
+    NoSpaceToPrune(PathBuf),
+    #[error("{} does not exist; mount its file system, or name another backup directory", .0.display())]
+    NotFound(PathBuf),
     #[error(
         "LUN {0} is still being served, and initiators would take the restored disk for another path to it. Stop its server, or \
          restore a copy with --new-identities, or put the disk back with --in-place. --force restores it anyway"

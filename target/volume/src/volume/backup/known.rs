@@ -3,6 +3,7 @@
 //! The record is a file `backups/HASH` in the user's index, with the designators of the disks that were last saved
 //! to the directory. Another lab may therefore reuse the path.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use lunkeep_host::stable_file;
@@ -19,7 +20,7 @@ fn record_of(directory: &Path) -> Option<PathBuf> {
 }
 
 /// Fails if `named` has no backups, but should: one of `disks` was saved there, or its file system is not mounted.
-pub fn refuse_missing(named: &Path, disks: &[&str]) -> Result<(), BackupError> {
+pub fn refuse_missing(named: &Path, disks: &BTreeSet<String>) -> Result<(), BackupError> {
     if !Directory::is_absent(named) {
         return Ok(());
     }
@@ -29,17 +30,17 @@ pub fn refuse_missing(named: &Path, disks: &[&str]) -> Result<(), BackupError> {
         return Err(BackupError::Unmounted { path: named.into(), point });
     }
     let saved = record_of(&path).and_then(|record| stable_file::read(&record).ok()).unwrap_or_default();
-    if saved.lines().any(|disk| disks.contains(&disk)) {
+    if saved.lines().any(|disk| disks.contains(disk)) {
         return Err(BackupError::Missing(named.into()));
     }
     Ok(())
 }
 
 /// Records that `disks` are saved to `directory`. A backup must work without a home directory, so this may fail.
-pub fn remember(directory: &Directory, disks: &[&str]) {
+pub fn remember(directory: &Directory, disks: &BTreeSet<String>) {
     mount_points::record(&directory.path.join("backup"), &StateLocation::BesideImage);
     let Some(record) = record_of(&directory.path) else { return };
-    let text = disks.join("\n");
+    let text = Vec::from_iter(disks.iter().map(String::as_str)).join("\n");
     if stable_file::read(&record).is_ok_and(|saved| saved == text) {
         return;
     }

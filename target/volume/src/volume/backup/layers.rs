@@ -231,8 +231,8 @@ impl<'a> Stack<'a> {
                 break;
             }
             note.get_or_insert_with(|| {
-                let (file, needed) = (lowest.display(), size::display(needed));
-                format!("{file} stays for later backups, because merging it needs {needed} more free space")
+                let (file, needed) = (lowest.display(), size::display(margin::to_lend(lowest, needed)));
+                format!("{file} stays for later backups, until {needed} are free for merging it")
             });
             self.layers.pop();
             self.end_at_valid_layer();

@@ -21,7 +21,8 @@ use crate::volume::rules::dependents::Dependents;
 
 /// Which backups to remove.
 pub enum Choice<'a> {
-    Keep(Policy),
+    /// With designators, only the backups of the lab that serves those disks are considered.
+    Keep(Policy, Option<&'a BTreeSet<String>>),
     Remove(&'a [u64]),
 }
 
@@ -51,7 +52,7 @@ impl Plan {
     /// Changes nothing.
     pub fn of(directory: &Directory, choice: &Choice<'_>) -> Result<Self, BackupError> {
         let numbers = match choice {
-            Choice::Keep(policy) => return Ok(Self::by_rules(directory, policy)),
+            Choice::Keep(policy, served) => return Ok(Self::by_rules(directory, policy, *served)),
             Choice::Remove(numbers) => numbers,
         };
         let mut plan = Self { removed: numbers.iter().copied().collect(), ..Self::default() };
@@ -70,8 +71,11 @@ impl Plan {
         Ok(plan)
     }
 
-    fn by_rules(directory: &Directory, policy: &Policy) -> Self {
-        let backups = Vec::from_iter(directory.intact().filter(|manifest| manifest.is_backup()));
+    fn by_rules(directory: &Directory, policy: &Policy, served: Option<&BTreeSet<String>>) -> Self {
+        let mut backups = Vec::from_iter(directory.intact().filter(|manifest| manifest.is_backup()));
+        if let Some(served) = served {
+            retain_lab(&mut backups, served, &directory.history.deleted);
+        }
         let mut entries = Vec::new();
         for backup in &backups {
             let disks = backup.luns.iter().map(|lun| &*lun.disk.state.naa).collect();
@@ -121,6 +125,20 @@ impl Plan {
     }
 }
 
+/// Keeps those of `backups`, the newest first, that share a disk with `served` or with a later one that is kept. A
+/// backup of deleted disks alone is no other lab's either.
+fn retain_lab(backups: &mut Vec<&Manifest>, served: &BTreeSet<String>, deleted: &BTreeMap<String, u64>) {
+    let mut own = served.clone();
+    backups.retain(|backup| {
+        let disks = || backup.luns.iter().map(|lun| &lun.disk.state.naa);
+        let is_shared = disks().any(|naa| own.contains(naa));
+        if is_shared {
+            own.extend(disks().cloned());
+        }
+        is_shared || disks().all(|naa| deleted.contains_key(naa))
+    });
+}
+
 /// Removes the backups that `choice` selects.
 pub fn prune(
     directory: &mut Directory,
@@ -129,7 +147,7 @@ pub fn prune(
 ) -> Result<Plan, BackupError> {
     let mut plan = Plan::of(directory, choice)?;
     let mut checker = Checker::new(observer);
-    let is_by_rules = matches!(choice, Choice::Keep(_));
+    let is_by_rules = matches!(choice, Choice::Keep(..));
     check_readable(directory, &plan)?;
     let mut dependents = Dependents::default();
     while let Some((number, error)) = first_in_use(directory, &plan, &mut dependents) {
@@ -153,9 +171,15 @@ pub fn prune(
             }
         }
     };
-    let notes = work().inspect_err(|_| drop(directory.remove_garbage()))?;
+    let done = work().inspect_err(|_| drop(directory.remove_garbage()));
     directory.keep_reserve();
-    plan.notes.extend(notes);
+    match done {
+        Ok(notes) => plan.notes.extend(notes),
+        Err(error) if error.is_out_of_space() => {
+            return Err(BackupError::NoSpaceToPrune(directory.path.clone()));
+        }
+        Err(error) => return Err(error),
+    }
     Ok(plan)
 }
 
@@ -168,7 +192,7 @@ fn check_readable(directory: &Directory, plan: &Plan) -> Result<(), BackupError>
             Ok(manifest) => is_after_change |= !manifest.layers.is_empty(),
             Err(reason) if is_after_change => {
                 let source = Box::new(BackupError::Named(reason.clone().into()));
-                return Err(BackupError::KeptIsDamaged { number, source });
+                return Err(BackupError::KeptIsDamaged { numbers: vec![number], source });
             }
             Err(_) => {}
         }
@@ -223,17 +247,27 @@ fn check_kept(
     is_by_rules: bool,
     checker: &mut Checker<'_>,
 ) -> Result<(), BackupError> {
-    let checks_all = is_by_rules && !(plan.removed.is_empty() && plan.reduced.is_empty());
     let loses_base = |image: Image<'_>| image.base().is_some_and(|(base, _)| plan.changes(base));
-    for backup in directory.intact().filter(|backup| checks_all || backup.images().any(loses_base)) {
-        for lun in backup.luns.iter().filter(|lun| plan.keeps(backup.number, lun)) {
-            checker.lun(directory, backup, lun).map_err(|error| match error {
-                BackupError::Interrupted | BackupError::Unchecked(_) => error,
-                error => BackupError::KeptIsDamaged { number: backup.number, source: Box::new(error) },
-            })?;
+    let mut checks_all = is_by_rules && !(plan.removed.is_empty() && plan.reduced.is_empty());
+    let mut numbers = Vec::new();
+    let mut first_damage = None;
+    for backup in directory.manifests.values().flatten() {
+        if !checks_all && !backup.images().any(loses_base) {
+            continue;
+        }
+        let mut kept = backup.luns.iter().filter(|lun| plan.keeps(backup.number, lun));
+        match kept.try_for_each(|lun| checker.lun(directory, backup, lun)) {
+            Ok(()) => {}
+            Err(error @ (BackupError::Interrupted | BackupError::Unchecked(_))) => return Err(error),
+            Err(error) => {
+                // Later backups may be based on this one, and the advice must name them too.
+                checks_all = true;
+                numbers.push(backup.number);
+                first_damage.get_or_insert(error);
+            }
         }
     }
-    Ok(())
+    first_damage.map_or(Ok(()), |error| Err(BackupError::KeptIsDamaged { numbers, source: Box::new(error) }))
 }
 
 /// The files that the remaining backups read. A chain that is broken already needs none.

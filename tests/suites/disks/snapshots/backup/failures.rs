@@ -229,6 +229,7 @@ fn damaged_backup_is_not_used_as_base() {
         "select one with --backup",
     );
     assert_fails(&PROGRAMS.target_in(&folder, "backup prune dir --keep 1"), "`backup prune --remove 3`");
+    assert_fails(&PROGRAMS.target_in(&folder, "backup prune dir --keep 2"), "`backup prune --remove 2 3`");
     assert_fails(&PROGRAMS.target_in(&folder, "backup prune dir --remove 2"), "`backup prune --remove 3`");
     assert!(
         PROGRAMS

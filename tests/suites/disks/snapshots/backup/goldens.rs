@@ -246,6 +246,24 @@ fn full_copy_is_continued_without_a_golden_image_that_is_writable_changed_or_mis
     }
 }
 
+#[test]
+fn golden_image_that_only_a_layer_needs_is_not_used_again() {
+    let folder = Folder::new();
+    let model = golden(&folder, "gold.vhdx", 1);
+    let target = serve(&folder, &["a.vhdx,from=gold.vhdx"]);
+    create(&folder, &target, "dir");
+    PROGRAMS.ctl(&target, &["lun", "detach", "0"]);
+    create(&folder, &target, "dir");
+    // The links keep `prune` from merging the second backup into the golden image.
+    folder.shell("cp -al dir linked");
+    backup(&folder, "prune dir --keep 1");
+    PROGRAMS
+        .ctl(&target, &["lun", "add", &folder.name(&format!("b.vhdx,from={}", folder.name("gold.vhdx")))]);
+    assert!(total(&create(&folder, &target, "dir"), "goldens", "stored") > 0);
+    model.assert_in(&folder, "dir/3-b.vhdx");
+    target.stop();
+}
+
 /// The fixture's attribute gets the inode and the directory of this run's golden image.
 #[test]
 fn origin_of_0_2_0_is_read() {

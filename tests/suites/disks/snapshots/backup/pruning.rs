@@ -85,6 +85,13 @@ fn lab_with_the_same_target_name_does_not_delete_another_labs_disks() {
     folder.shell("rm -r c.raw*");
     back_up("c.raw,size=1M");
     assert_eq!(numbers(&folder, "dir"), [1, 2, 4]);
+
+    // The rules of one lab's `create` do not apply to the others.
+    let target = serve(&folder, &["b.raw"]);
+    create(&folder, &target, "dir");
+    target.stop();
+    back_up("c.raw");
+    assert_eq!(numbers(&folder, "dir"), [1, 2, 5, 6]);
 }
 
 #[test]
@@ -173,6 +180,10 @@ fn prune_needs_no_room_for_a_second_copy() {
     let pruned = backup(&folder, "prune tmpfs/dir --keep 2");
     assert!(pruned["notes"][0].as_str().unwrap().contains("1-a.vhdx stays"), "{pruned}");
     assert_eq!(numbers(&folder, "tmpfs/dir"), [2, 3]);
+
+    // A run that frees nothing leaves the reserve for the next.
+    fill_up_to(drive.name("more").as_ref(), 0);
+    backup(&folder, "prune tmpfs/dir --keep 2");
 
     fill_up_to(drive.name("rest").as_ref(), 0);
     let pruned = backup(&folder, "prune tmpfs/dir --keep 1");
