@@ -64,7 +64,8 @@ impl Year<'_> {
             }
             // The first disk is the parent of clones, which would keep it from being renamed.
             3 if lun != 0 => drop(PROGRAMS.ctl(&self.target, &["lun", "rename", &number, &file])),
-            4 if has_room => {
+            // A second clone would keep the snapshot of the first from being deleted.
+            4 if has_room && self.snapshots.is_empty() => {
                 PROGRAMS.ctl(
                     &self.target,
                     &["lun", "clone", "0", &file, "--number", &free.to_string(), "--force"],
@@ -103,7 +104,8 @@ impl Year<'_> {
         let began = Instant::now();
         let outcome = PROGRAMS.target_in(self.folder, &line);
         self.durations.insert(verb, began.elapsed());
-        assert!(outcome.success() || is_full && outcome.stderr.contains("space"), "{outcome}");
+        let lacks_room = outcome.stderr.contains("space") || outcome.stderr.contains("is full");
+        assert!(outcome.success() || is_full && lacks_room, "{outcome}");
         outcome.success()
     }
 
