@@ -93,13 +93,21 @@ pub(super) fn run(args: &CreateArgs, console: &Console, observer: Observer<'_>) 
         console.print(&Report { created: created.as_ref(), pruned: plan }, of_backup.chain(of_prune))?;
     }
     if let Some(created) = created {
-        created.notes.iter().for_each(output::note);
+        for note in &created.notes {
+            output::note(note);
+        }
         problems.extend(created.skipped);
     }
-    plan.iter().flat_map(|plan| &plan.notes).for_each(output::note);
+    if let Some(plan) = plan {
+        for note in &plan.notes {
+            output::note(note);
+        }
+    }
     problems.extend(pruned.err().map(|failure| format!("old backups were not pruned: {failure}")));
     let last = problems.pop();
-    problems.iter().for_each(output::error);
+    for problem in &problems {
+        output::error(problem);
+    }
     last.map_or(Ok(()), |problem| Err(Failure::Refused(problem)))
 }
 

@@ -54,7 +54,9 @@ pub(super) fn server_of(file: &Path) -> Result<(PathBuf, Option<TemporaryServer>
     }
     // The server would only report those images as missing.
     for lun in spec.images().filter(|lun| !lun.path.exists()) {
-        refuse_unmounted(&state_name(&lun.path), &spec.state).err().into_iter().for_each(output::note);
+        if let Err(refusal) = refuse_unmounted(&state_name(&lun.path), &spec.state) {
+            output::note(refusal);
+        }
     }
     let failed = |source| Failure::File { path: file.into(), source };
     let mut command = Command::new("/proc/self/exe");

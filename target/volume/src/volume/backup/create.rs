@@ -138,7 +138,6 @@ fn note_deleted(directory: &mut Directory, captured: &Captured) -> Result<(), Ba
 /// does not prove that, so its state must be gone from a directory that the server still uses.
 fn was_superseded(lun: &SavedLun, captured: &Captured) -> bool {
     let disk = &lun.disk;
-    let target = disk.lun.rsplit_once('/').unwrap_or_default().0;
     let is_beside =
         |other: &CapturedLun| other.disk.state_directory.parent() == disk.state_directory.parent();
     let is_gone = match StoredState::at(&disk.state_directory) {
@@ -146,7 +145,7 @@ fn was_superseded(lun: &SavedLun, captured: &Captured) -> bool {
         // It may also be unreadable.
         None => disk.state_directory.try_exists().is_ok_and(|exists| !exists),
     };
-    is_gone && captured.lab.targets.contains(target) && captured.luns.iter().any(is_beside)
+    is_gone && captured.lab.targets.contains(disk.target()) && captured.luns.iter().any(is_beside)
 }
 
 /// Explains a large backup on a file system without holes. Elsewhere, each image has some among its metadata.
@@ -342,17 +341,19 @@ impl<'a> Run<'a> {
         let former: Vec<_> =
             clones.filter_map(|lun| directory.newest_with(&lun.disk.state.naa)?.1.golden.as_ref()).collect();
         let is_unchanged = |saved: &SavedGolden| golden.stamp.is_some() && saved.stamp == golden.stamp;
-        let stored = || {
-            // One that only a layer lists may be about to receive a merge.
-            let of_backup =
-                |backup: &'a Manifest| backup.goldens_of_luns().into_iter().map(move |it| (backup, it));
-            let all = directory.intact().flat_map(of_backup);
-            all.filter(|(_, saved)| saved.shape == golden.shape())
-        };
+        let mut stored = Vec::new();
+        for backup in directory.intact() {
+            // A golden image that only a layer lists may be about to receive a merge.
+            for saved in backup.goldens_of_luns() {
+                if saved.shape == golden.shape() {
+                    stored.push((backup, saved));
+                }
+            }
+        }
         let is_likely = |saved: &SavedGolden| saved.path == golden.path || former.contains(&&saved.id);
-        let found =
-            stored().find(|(_, it)| is_unchanged(it)).or_else(|| stored().find(|(_, it)| is_likely(it)));
-        let Some((backup, saved)) = found else { return Ok(()) };
+        let unchanged = stored.iter().find(|(_, saved)| is_unchanged(saved));
+        let found = unchanged.or_else(|| stored.iter().find(|(_, saved)| is_likely(saved)));
+        let Some(&(backup, saved)) = found else { return Ok(()) };
         if self.intact_chain(backup, Image::Golden(saved))?.is_err()
             || !is_unchanged(saved) && !self.has_content(index, &directory.golden_path(&saved.id))?
         {

@@ -347,7 +347,7 @@ impl<'a> Choice<'a> {
     }
 
     /// The layout for an image that is missing or unreadable. It stays based on its latest snapshot, or else on
-    /// its golden image, if a server can find that without being told.
+    /// its golden image, if a server can open that without `--parent-dir`.
     fn layout_for(&self, path: &Path, format: Format) -> Layout {
         let Shape { size, logical_block, .. } = self.lun.disk.shape();
         let is_usable = |golden: &PathBuf| {

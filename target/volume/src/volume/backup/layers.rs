@@ -231,7 +231,8 @@ impl<'a> Stack<'a> {
                 break;
             }
             note.get_or_insert_with(|| {
-                let (file, needed) = (lowest.display(), size::display(margin::to_lend(lowest, needed)));
+                let file = lowest.display();
+                let needed = size::display(margin::to_lend(lowest, needed));
                 format!("{file} stays for later backups, until {needed} are free for merging it")
             });
             self.layers.pop();

@@ -124,6 +124,11 @@ impl SavedLun {
 }
 
 impl SavedDisk {
+    /// The name of its target.
+    pub(super) fn target(&self) -> &str {
+        self.lun.rsplit_once('/').unwrap_or_default().0
+    }
+
     pub(super) const fn shape(&self) -> Shape {
         Shape { size: self.size, logical_block: self.logical_block, physical_block: self.physical_block }
     }

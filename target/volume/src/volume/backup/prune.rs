@@ -125,18 +125,25 @@ impl Plan {
     }
 }
 
-/// Keeps those of `backups`, the newest first, that share a disk with `served` or with a later one that is kept. A
-/// backup of deleted disks alone is no other lab's either.
+/// Reduces `backups`, the newest first, to those of the lab that has the disks `served`.
 fn retain_lab(backups: &mut Vec<&Manifest>, served: &BTreeSet<String>, deleted: &BTreeMap<String, u64>) {
-    let mut own = served.clone();
-    backups.retain(|backup| {
-        let disks = || backup.luns.iter().map(|lun| &lun.disk.state.naa);
-        let is_shared = disks().any(|naa| own.contains(naa));
-        if is_shared {
-            own.extend(disks().cloned());
+    let mut own_disks = served.clone();
+    let mut own_numbers = BTreeSet::new();
+    let mut other_targets = BTreeSet::new();
+    for backup in backups.iter().copied() {
+        let disks = Vec::from_iter(backup.luns.iter().map(|lun| &lun.disk));
+        if disks.iter().any(|disk| own_disks.contains(&disk.state.naa)) {
+            own_numbers.insert(backup.number);
+            own_disks.extend(disks.iter().map(|disk| disk.state.naa.clone()));
+        } else if disks.iter().any(|disk| !deleted.contains_key(&disk.state.naa)) {
+            other_targets.extend(disks.iter().map(|disk| disk.target()));
         }
-        is_shared || disks().all(|naa| deleted.contains_key(naa))
-    });
+    }
+    // A backup of deleted disks alone shares no disk with any lab. It stays if it may be another lab's.
+    let is_unclaimed = |lun: &SavedLun| {
+        deleted.contains_key(&lun.disk.state.naa) && !other_targets.contains(lun.disk.target())
+    };
+    backups.retain(|backup| own_numbers.contains(&backup.number) || backup.luns.iter().all(is_unclaimed));
 }
 
 /// Removes the backups that `choice` selects.

@@ -84,6 +84,9 @@ fn lab_with_the_same_target_name_does_not_delete_another_labs_disks() {
 
     folder.shell("rm -r c.raw*");
     back_up("c.raw,size=1M");
+    // The deleted disk may be any of these labs', so only `prune` removes it.
+    assert_eq!(numbers(&folder, "dir"), [1, 2, 3, 4]);
+    backup(&folder, "prune dir --keep 1 --keep-deleted 0");
     assert_eq!(numbers(&folder, "dir"), [1, 2, 4]);
 
     // The rules of one lab's `create` do not apply to the others.
@@ -92,6 +95,18 @@ fn lab_with_the_same_target_name_does_not_delete_another_labs_disks() {
     target.stop();
     back_up("c.raw");
     assert_eq!(numbers(&folder, "dir"), [1, 2, 5, 6]);
+}
+
+#[test]
+fn lab_that_recreates_its_only_disk_stays_bounded() {
+    let folder = Folder::new();
+    for night in 1..=3 {
+        let target = serve(&folder, &["a.raw,size=1M"]);
+        create(&folder, &target, "dir --keep 1 --keep-deleted 0");
+        target.stop();
+        assert_eq!(numbers(&folder, "dir"), [night]);
+        folder.shell("rm -r a.raw*");
+    }
 }
 
 #[test]
