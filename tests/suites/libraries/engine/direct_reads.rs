@@ -70,23 +70,37 @@ impl Image {
     }
 
     /// Checks the image's data with reads of `len` bytes, `depth` at a time.
+    ///
+    /// The order is random. A sequential scan can start the kernel's read-ahead, and on a busy machine that stays
+    /// ahead of the scan, so that no read misses the cache.
     fn scan(&mut self, len: usize, depth: usize) {
-        for start in (0..SIZE).step_by(len * depth) {
-            let first = self.peer.tag;
-            let commands = (0..depth).map(|index| {
-                let lba = u32::try_from((start + index * len) / BLOCK).unwrap();
-                let cdb = rw10(0x28, lba, u16::try_from(len / BLOCK).unwrap());
-                self.peer.command_frame(0, &cdb, 0xc1, u32::try_from(len).unwrap()).bytes(Default::default())
-            });
-            let commands = commands.collect::<Vec<_>>().concat();
-            self.peer.send_bytes(&commands);
-            let mut left = len * depth;
-            while left > 0 {
-                let pdu = self.peer.expect(opcode::DATA_IN);
-                let at = start + (pdu.word_at(16) - first) as usize * len + pdu.word_at(40) as usize;
-                assert!(pdu.data == self.data[at..at + pdu.data.len()], "at {at}");
-                left -= pdu.data.len();
-            }
+        let mut offsets: Vec<usize> = (0..SIZE).step_by(len).collect();
+        let mut random = Random::new(4);
+        for last in 1..offsets.len() {
+            offsets.swap(last, random.index(last + 1));
+        }
+        for batch in offsets.chunks(depth) {
+            self.check_reads(batch, len);
+        }
+    }
+
+    /// Sends one read of `len` bytes for each of `offsets`, all at once, and checks the data.
+    fn check_reads(&mut self, offsets: &[usize], len: usize) {
+        let first = self.peer.tag;
+        let mut commands = Vec::new();
+        for offset in offsets {
+            let lba = u32::try_from(offset / BLOCK).unwrap();
+            let cdb = rw10(0x28, lba, u16::try_from(len / BLOCK).unwrap());
+            let frame = self.peer.command_frame(0, &cdb, 0xc1, u32::try_from(len).unwrap());
+            commands.extend(frame.bytes(Default::default()));
+        }
+        self.peer.send_bytes(&commands);
+        let mut left = len * offsets.len();
+        while left > 0 {
+            let pdu = self.peer.expect(opcode::DATA_IN);
+            let at = offsets[(pdu.word_at(16) - first) as usize] + pdu.word_at(40) as usize;
+            assert!(pdu.data == self.data[at..at + pdu.data.len()], "at {at}");
+            left -= pdu.data.len();
         }
     }
 
@@ -144,6 +158,7 @@ fn failed_writeback_fails_the_flush_and_no_direct_read() {
     File::options().write(true).open(image.path()).unwrap().write_all_at(&[1; LONG], SIZE as u64).unwrap();
     image.evict();
     image.scan(LONG, 8);
-    assert!(!image.is_mostly_cached());
+    // The first direct read meets the error, so one is enough.
+    assert!(image.cached() < SIZE, "no read was direct");
     assert!(flush(&mut image.peer, 0).is_some());
 }
