@@ -58,7 +58,7 @@ pub mod limits;
 #[cfg(feature = "cli")]
 mod manager;
 
-pub use embedded::EmbeddedTarget;
+pub use embedded::{EmbeddedBuilder, EmbeddedLun, EmbeddedTarget, PowerLoss};
 #[doc(inline)]
 pub use lunkeep_target_engine::{backend, server, store};
 #[cfg(feature = "cli")]

@@ -20,13 +20,17 @@ use std::time::{Duration, Instant};
 use lunkeep_common::name::{IscsiName, Tsih};
 use lunkeep_common::scsi::Cdb;
 use lunkeep_common::scsi::opcode_table::{Lookup, MediumAccess, ReservationRule, lookup};
+#[doc(inline)]
+pub use lunkeep_common::scsi::{Asc, Sense, SenseKey, Status};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use twox_hash::XxHash64;
 
 pub(crate) use self::corruption::CorruptRead;
 use self::corruption::Corruption;
-use crate::device::{Completion, MediaOp, TaskId};
+#[doc(inline)]
+pub use crate::device::Completion;
+use crate::device::{MediaOp, TaskId};
 use crate::limits::{FAULT_HOLDS_MAX, FAULTS_MAX};
 use crate::lun::unit::Unit;
 
@@ -45,6 +49,20 @@ pub enum FaultEffect {
     Corrupt,
     /// Silence the initiator's connections and logins. Only `initiator` and `portal` select them.
     Isolate,
+}
+
+impl FaultEffect {
+    /// Fails the command with CHECK CONDITION, and this sense key, ASC and ASCQ.
+    #[must_use]
+    pub fn sense(key: SenseKey, code: u8, qualifier: u8) -> Self {
+        Self::Answer(Completion::check_condition(Sense::new(key, Asc { code, qualifier })))
+    }
+
+    /// Answers the command with a status that has no sense data, such as BUSY.
+    #[must_use]
+    pub const fn status(status: Status) -> Self {
+        Self::Answer(Completion::without_data(status))
+    }
 }
 
 /// A probability, with the seed that decides each case.

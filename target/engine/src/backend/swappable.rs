@@ -360,15 +360,17 @@ impl SwappableDisk {
         work(entered.disk()?)
     }
 
+    /// Changes `range` with `work`. `record` keeps the old content in a volatile cache.
     fn write(
         &self,
         range: Range<u64>,
+        record: fn(&VolatileCache, &dyn Disk, Range<u64>),
         work: impl FnOnce(&dyn Disk) -> Result<(), DiskError>,
     ) -> Result<(), DiskError> {
         self.ejected.check_writable().map_err(DiskError::Write)?;
         self.change(&self.enter(Access::ReadWrite), |disk| {
             if let Some(cache) = &self.volatile_cache {
-                cache.record(disk, range);
+                record(cache, disk, range);
             }
             work(disk)
         })
@@ -598,17 +600,21 @@ impl Disk for SwappableDisk {
 
     fn write_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> Result<(), DiskError> {
         let len: usize = bufs.iter().map(|buf| buf.len()).sum();
-        self.write(offset..offset + len as u64, |disk| disk.write_at(bufs, offset))
+        self.write(offset..offset + len as u64, VolatileCache::record, |disk| disk.write_at(bufs, offset))
     }
 
     fn write_zeroes(&self, offset: u64, len: u64, may_deallocate: bool) -> Result<(), DiskError> {
-        self.write(offset..offset + len, |disk| disk.write_zeroes(offset, len, may_deallocate))
+        self.write(offset..offset + len, VolatileCache::record_mapped, |disk| {
+            disk.write_zeroes(offset, len, may_deallocate)
+        })
     }
 
     fn discard(&self, offset: u64, len: u64) -> Result<(), DiskError> {
-        self.write(offset..offset + len, |disk| match self.discard_zeroes() && !disk.discard_zeroes() {
-            true => disk.write_zeroes(offset, len, true),
-            false => disk.discard(offset, len),
+        self.write(offset..offset + len, VolatileCache::record_mapped, |disk| {
+            match self.discard_zeroes() && !disk.discard_zeroes() {
+                true => disk.write_zeroes(offset, len, true),
+                false => disk.discard(offset, len),
+            }
         })
     }
 

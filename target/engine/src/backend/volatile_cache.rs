@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use parking_lot::Mutex;
 
-use crate::image::{Disk, DiskError};
+use crate::image::{BlockStatus, Disk, DiskError};
 
 /// The longest read or write of old content, in bytes.
 const CHUNK: usize = 256 << 10;
@@ -69,6 +69,20 @@ impl VolatileCache {
             {
                 blocks.remove(&oldest);
             }
+        }
+    }
+
+    /// Call before `range` of `disk` is zeroed or discarded. Its holes do not change, so they are left out:
+    /// otherwise formatting a thin disk would fill the cache with zeros, and make earlier writes durable.
+    pub(super) fn record_mapped(&self, disk: &dyn Disk, range: Range<u64>) {
+        let mut at = range.start;
+        while at < range.end {
+            let left = range.end - at;
+            let (status, len) = disk.block_status(at, left).unwrap_or((BlockStatus::Mapped, left));
+            if status == BlockStatus::Mapped {
+                self.record(disk, at..at + len);
+            }
+            at += len;
         }
     }
 

@@ -37,7 +37,17 @@ fn describe_loss(initiator: &IscsiName) -> String {
 /// Returns when a write that has completed may be acknowledged, although the record may not list its host yet.
 #[cold]
 pub(super) async fn record_writer(unit: &Arc<Unit>, is_cached: bool) -> Result<(), RequestError> {
-    if save_in_time(unit).await || !is_cached { Ok(()) } else { flush(unit).await }
+    if save_in_time(unit).await || !is_cached {
+        return Ok(());
+    }
+    // A flush would empty a simulated cache, so a slow state directory would hide a missing flush from a test.
+    if unit.swappable().is_some_and(SwappableDisk::has_volatile_cache) {
+        let saving = unit.clone();
+        if matches!(tasks::spawn(async move { save(&saving).await }).await, Ok(true)) {
+            return Ok(());
+        }
+    }
+    flush(unit).await
 }
 
 /// Stores the record, and returns whether it is durable. Call this also after a failed write or flush, which

@@ -160,6 +160,21 @@ impl ServerHandle {
         Ok(self.cut_power(outage, only_aptpl, Chance::ALWAYS).await?.sessions)
     }
 
+    /// A writable LUN on which a power cut would lose nothing, because it has no volatile cache.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lun_without_volatile_cache(&self) -> Option<(IscsiName, u16)> {
+        for (name, target) in &self.shared.topology().targets {
+            for (number, unit) in &target.units {
+                let has_cache = unit.swappable().is_some_and(SwappableDisk::has_volatile_cache);
+                if !has_cache && !unit.backend.geometry().read_only {
+                    return Some((name.clone(), *number));
+                }
+            }
+        }
+        None
+    }
+
     async fn lose_power(&self, only_aptpl: bool, loss: Chance) -> Result<PowerCut, FaultError> {
         let sessions = self.shared.sessions.all();
         for session in &sessions {
