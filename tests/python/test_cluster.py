@@ -96,8 +96,8 @@ def test_claim_transfers_any_number_of_blocks(lunkeep_disk):
     a, data = lunkeep_disk.claim("a"), os.urandom((2 << 20) + 512)
     a.write(512, data)
     assert a.read(512, len(data)) == lunkeep_disk.read(512, len(data)) == data
-    with pytest.raises(lunkeep.Error, match="write of 3 bytes at 0 failed: .*Invalid argument"):
-        a.write(0, b"odd")
+    a.write(511, b"odd")
+    assert a.read(510, 5) == b"\0odd" + data[2:3]
 
 
 def test_lock_excludes_other_node(lunkeep_target, lunkeep_disk):

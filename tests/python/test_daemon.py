@@ -120,7 +120,7 @@ def test_open_transfers_and_flushes_without_claim(lunkeep_target, lunkeep_disk):
 
 def test_invalid_write_changes_nothing(lunkeep_disk):
     with lunkeep.open(lunkeep_disk.url) as disk:
-        for offset, data in [(0, A * 256 + b"a"), (disk.size - (1 << 20), A * 257), (-4096, A)]:
+        for offset, data in [(disk.size - 1, b"ab"), (disk.size - (1 << 20), A * 257), (-4096, A)]:
             with pytest.raises(lunkeep.DiskError, match="Invalid argument; ") as failure:
                 disk.write(offset, data)
             assert failure.value.errno == errno.EINVAL

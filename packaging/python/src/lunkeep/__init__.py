@@ -1,8 +1,9 @@
 """Opens and claims iSCSI disks, and runs a Lunkeep target on a free loopback port for tests. Needs no root."""
 
 from ._claim import Claim
+from ._device import BlockDevice
 from ._disk import Disk, Registration, Reservations
-from ._nbd import BlockDevice, DiskError, NotOwnerError
+from ._nbd import DiskError, NotOwnerError
 from ._nodes import initiator_name
 from ._open import claim, open, standby
 from ._process import Process

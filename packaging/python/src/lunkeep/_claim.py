@@ -6,7 +6,8 @@ import os
 from collections.abc import Iterator
 from typing import Any
 
-from ._nbd import BlockDevice, NotOwnerError
+from ._device import BlockDevice
+from ._nbd import Export, NotOwnerError
 from ._process import TIMEOUT, Process, poll
 from ._programs import Error
 from ._status import Status, Watcher
@@ -63,16 +64,18 @@ class Claim(Process):
 
     def read(self, offset: int, length: int) -> bytes:
         """Read from the first disk as this node."""
-        return self.disks[0].read(offset, length)
+        return self.disks[0]._export.read(offset, length)
 
     def write(self, offset: int, data: bytes, *, fua: bool = False) -> None:
         """Write to the first disk as this node. The data is durable only with `fua`, or after `flush`."""
-        self.disks[0].write(offset, data, fua=fua)
+        self.disks[0]._export.write(offset, data, fua=fua)
 
     def flush(self) -> None:
         """Make the completed writes to all disks durable, as fsync does."""
         for disk in self.disks:
-            disk.flush()
+            # Closing a disk's file ends neither the claim nor its I/O.
+            file = disk.reopen() if disk.closed else disk
+            file.flush()
 
     def close(self) -> None:
         """Flush and park the disks, or stop standing by. Raises `NotOwnerError` if the claim had been lost."""
@@ -104,7 +107,7 @@ class Claim(Process):
 
     def _device(self, name: str, path: str) -> BlockDevice:
         name = f"node {self.node}: disk {name}"
-        return BlockDevice(path, name, is_claimed=True, log=self._messages, timeout=self._io_timeout)
+        return BlockDevice(Export(path, name, is_claimed=True, log=self._messages, timeout=self._io_timeout))
 
     def _watch(self) -> Watcher:
         if self._watcher is None or self._watcher.pid != os.getpid():

@@ -13,10 +13,11 @@ import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from ._claim import Claim
-from ._nbd import BlockDevice
+from ._device import BlockDevice
+from ._nbd import Export
 from ._process import Process, make_directory, without_long_tmpdir
 from ._programs import Error, program
 
@@ -34,12 +35,17 @@ _P = TypeVar("_P", bound=Process)
 def open(url: str, *, options: Sequence[str] = ()) -> Iterator[BlockDevice]:
     """Open a LUN without claiming it, for a `with` block whose end flushes it. `options` are flags of `attach`."""
     process = _start(Process, ["attach"], [url], options, _STAND_IN)
-    path = None
+    disk = None
     try:
-        path = process._wait_until(lambda: _find_export(process), "opening the LUN", math.inf)
-        yield BlockDevice(path, url if _PLAIN_URL.fullmatch(url) else "disk", is_claimed=False, log=process._messages)
+        ready = process._wait_until(lambda: _find_export(process), "opening the LUN", math.inf)
+        name = url if _PLAIN_URL.fullmatch(url) else "disk"
+        export = Export(ready["socket"], name, is_claimed=False, identity=ready["identity"], log=process._messages)
+        disk = BlockDevice(export)
+        yield disk
     finally:
-        process._finish(is_serving=path is not None)
+        if disk is not None:
+            disk._close_without_flush()  # `attach` flushes as it ends, and its exit code tells the result.
+        process._finish(is_serving=disk is not None)
     process._check_exit()
 
 
@@ -124,6 +130,6 @@ def _start(
     return process
 
 
-def _find_export(process: Process) -> str | None:
+def _find_export(process: Process) -> dict[str, Any] | None:
     lines = process.output.split("\n")[:-1]
-    return next((str(json.loads(line)["socket"]) for line in lines if line.startswith("{")), None)
+    return next((json.loads(line) for line in lines if line.startswith("{")), None)

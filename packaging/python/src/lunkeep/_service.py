@@ -6,7 +6,8 @@ import os
 import re
 from collections.abc import Iterator
 
-from ._nbd import BlockDevice
+from ._device import BlockDevice
+from ._nbd import Export
 from ._process import TIMEOUT
 from ._programs import Error
 from ._status import Status, Watcher
@@ -25,7 +26,7 @@ class Service:
         if next(iter(paths.values()), None) != os.environ["NBD_SOCKET"]:
             paths = {"0": os.environ["NBD_SOCKET"]}
         self._named = {
-            name: BlockDevice(path or "", f"disk {name.lower()}", is_claimed=epoch is not None)
+            name: BlockDevice(Export(path or "", f"disk {name.lower()}", is_claimed=epoch is not None))
             for name, path in paths.items()
         }
         self._watcher: Watcher | None = None
