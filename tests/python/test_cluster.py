@@ -1,7 +1,5 @@
 """Tests of claims and cluster nodes in the background, as an author of cluster software would write them."""
 
-import ipaddress
-import itertools
 import json
 import os
 import select
@@ -118,14 +116,6 @@ def test_nodes_have_distinct_valid_names(lunkeep_target, lunkeep_disk):
     assert len(set(names.values())) == 4 and names[4] == nodes[3]
 
 
-PORTS = itertools.count(12000)
-
-
-def own_address() -> str:
-    """Returns an address that no other test uses, as tests/harness/loopback.rs does."""
-    return f"{ipaddress.IPv4Address('127.128.0.0') + os.getpid()}:{next(PORTS)}"
-
-
 @pytest.mark.parametrize("subdirectory", ["", "x" * 120])
 def test_group_fails_over(lunkeep_target_factory, tmp_path, monkeypatch, subdirectory):
     if subdirectory:
@@ -141,7 +131,10 @@ def test_group_fails_over(lunkeep_target_factory, tmp_path, monkeypatch, subdire
 cluster = "lab"
 secret_file = "cluster.secret"
 join_wait = "60s"
-node = [{{ name = "a", addresses = ["{own_address()}"] }}, {{ name = "b", addresses = ["{own_address()}"] }}]
+node = [
+  {{ name = "a", addresses = ["{target.reserve_host()}:7411"] }},
+  {{ name = "b", addresses = ["{target.reserve_host()}:7411"] }},
+]
 coordinator = [{{ url = "{target.add_disk(4 << 20).url}" }}]
 
 [[group]]

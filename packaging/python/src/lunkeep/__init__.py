@@ -1,6 +1,8 @@
 """Opens and claims iSCSI disks, and runs a Lunkeep target on a free loopback port for tests. Needs no root."""
 
 from ._claim import Claim
+from ._cluster import Cluster
+from ._daemon import Daemon
 from ._device import BlockDevice
 from ._disk import Disk, Registration, Reservations
 from ._nbd import DiskError, NotOwnerError
@@ -16,6 +18,8 @@ from ._target import Target
 __all__ = [
     "BlockDevice",
     "Claim",
+    "Cluster",
+    "Daemon",
     "Disk",
     "DiskError",
     "Error",

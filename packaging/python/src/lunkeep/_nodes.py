@@ -1,4 +1,4 @@
-"""The nodes of a test: their identities, and their lunkeep-initiator processes."""
+"""The nodes of a test: their identities, and their processes."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ import itertools
 import json
 import os
 import re
+import shutil
 import subprocess
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Protocol, TypeVar
 
 from ._claim import Claim
+from ._daemon import Daemon
 from ._process import GRACE, TIMEOUT, Process, watchdog, without_long_tmpdir
 from ._programs import Error, program
 
@@ -109,7 +111,26 @@ class Nodes:
     def _new_socket(self) -> str:
         return str(self._sockets / f"{next(self._socket_numbers)}.sock")
 
-    def start_daemon(self, node: str, config: str) -> Process:
+    def start_daemon(self, node: str, command: Sequence[str], variables: Mapping[str, str]) -> Daemon:
+        directory = self._directory / f"daemon-{_digest(node)}"
+        directory.mkdir(exist_ok=True)
+        # A killed program cannot delete its sockets, so they go where the target's end deletes them.
+        temporary = self._sockets / f"tmp-{_digest(node)}"
+        temporary.mkdir(exist_ok=True)
+        environment = {
+            **self._environment(node),
+            "LUNKEEP_NODE": node,
+            "PATH": _path_with_initiator(),
+            "PYTHONUNBUFFERED": "1",  # Otherwise `wait_for_output` would not see what `print` has buffered.
+            "STATE_DIRECTORY": str(directory),
+            "TMPDIR": str(temporary),
+            **variables,
+        }
+        daemon = Daemon(node, command, environment, directory)
+        self.processes.append(daemon)
+        return daemon
+
+    def start_node(self, node: str, config: str) -> Process:
         state = self._daemon_state(node)
         if not state.exists():
             state.mkdir()
@@ -119,6 +140,15 @@ class Nodes:
         )
         daemon._wait_until(lambda: daemon.events or None, "starting", TIMEOUT)
         return daemon
+
+
+def _path_with_initiator() -> str:
+    """Return a PATH in which a script finds the lunkeep-initiator that this module uses."""
+    path = os.environ.get("PATH", os.defpath)
+    initiator = program("lunkeep-initiator")
+    if shutil.which(initiator.name, path=path) == str(initiator):
+        return path
+    return f"{initiator.parent}{os.pathsep}{path}"
 
 
 def _terminate(process: subprocess.Popen[str]) -> None:

@@ -91,6 +91,7 @@ class Process:
         self._earlier_events = len(self._read_journal()) if journal else 0
         self._returned_events: set[int] = set()
         self._last_output: str | None = None
+        self._is_paused = False
         with contextlib.ExitStack() as cleanup:
             try:
                 self._output = cleanup.enter_context(tempfile.TemporaryFile("a+b"))
@@ -177,6 +178,7 @@ class Process:
 
     def pause(self) -> None:
         """Suspend it with SIGSTOP, as if it hung. Its connections stay open."""
+        self._is_paused = True
         self._process.send_signal(signal.SIGSTOP)
         # Signals are asynchronous. The call fails if the process has ended instead.
         with contextlib.suppress(ChildProcessError):
@@ -186,6 +188,7 @@ class Process:
     def resume(self) -> None:
         """Continue after `pause`."""
         self._process.send_signal(signal.SIGCONT)
+        self._is_paused = False
 
     def kill(self) -> None:
         """End it and its command with SIGKILL, as if the node had crashed."""

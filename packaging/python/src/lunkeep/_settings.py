@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import ipaddress
 import json
 import os
 import re
+import secrets
 import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -18,6 +21,8 @@ _PATHS = re.compile(
 )
 _PORTAL = re.compile(r"^\s*(\[\[\s*portal\s*\]\]|portal\s*=)", re.MULTILINE)
 _FLAG_NAMES = {"block_size": "block", "read_only": "ro"}
+_PRIVATE_HOSTS = ipaddress.IPv4Network("127.64.0.0/10")
+_HOST_ATTEMPTS = 100
 
 
 def reserve_port(cleanup: contextlib.ExitStack, host: str = "127.0.0.1") -> str:
@@ -27,6 +32,22 @@ def reserve_port(cleanup: contextlib.ExitStack, host: str = "127.0.0.1") -> str:
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.bind((host.strip("[]"), 0))
     return f"{host}:{holder.getsockname()[1]}"
+
+
+def reserve_host(cleanup: contextlib.ExitStack) -> str:
+    """Return a loopback address that no other test gets. Unlike `reserve_port`, this works for UDP and any program."""
+    # An abstract socket's name is unique among all that share the loopback interface, and ends with its holder.
+    holder = cleanup.enter_context(socket.socket(socket.AF_UNIX))
+    for _ in range(_HOST_ATTEMPTS):
+        # Not `random`, which a test may have seeded.
+        host = str(_PRIVATE_HOSTS[secrets.randbelow(_PRIVATE_HOSTS.num_addresses)])
+        try:
+            holder.bind(f"\0lunkeep-host-{host}")
+            return host
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+    raise OSError(errno.EADDRINUSE, f"no free address was found in {_PRIVATE_HOSTS}")
 
 
 def listen_flags(portals: int, cleanup: contextlib.ExitStack) -> list[str]:

@@ -10,11 +10,13 @@ import subprocess
 import tempfile
 import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
 from . import _settings
+from ._cluster import Cluster
+from ._daemon import Daemon
 from ._disk import Disk
 from ._nodes import LinuxNode, Nodes, initiator_name
 from ._process import GRACE, TIMEOUT, Process, end_all, make_directory, poll
@@ -92,6 +94,7 @@ class Target:
                 raise Error(f"the target did not start: {error}") from error
             if not served["targets"]:
                 raise Error(f"{config} has no [[target]], which this module needs")
+            self._hosts = cleanup.enter_context(contextlib.ExitStack())
             self._nodes = Nodes(self.directory, sockets)
             cleanup.callback(end_all, self._nodes.processes, 0)
             self._discard = weakref.finalize(self, _discard, cleanup.pop_all(), self._owner)
@@ -254,7 +257,41 @@ class Target:
 
     def start_node(self, node: str, config: str | os.PathLike[str]) -> Process:
         """Start the daemon of a cluster node. `run_initiator(node, "cluster", ...)` then talks to it."""
-        return self._running_nodes().start_daemon(node, os.fspath(config))
+        return self._running_nodes().start_node(node, os.fspath(config))
+
+    def start_daemon(self, node: str, *command: str | os.PathLike[str], env: Mapping[str, str] | None = None) -> Daemon:
+        """Start your own program as `node`, with the further environment variables `env`. It must not daemonize.
+
+        Lunkeep's programs and libraries log in as that node when it uses them, so `isolate(node)` cuts it off.
+        """
+        if not command:
+            raise TypeError("give the node's name, and then the program and its arguments")
+        arguments = [os.fspath(argument) for argument in command]
+        return self._running_nodes().start_daemon(node, arguments, env or {})
+
+    def start_cluster(
+        self,
+        *resources: Mapping[str, object],
+        nodes: Sequence[str] = ("a", "b"),
+        disks: Mapping[str, Disk] | None = None,
+        group: Mapping[str, object] | None = None,
+        settings: Mapping[str, object] | None = None,
+    ) -> Cluster:
+        """Start a cluster with one group, and return when its nodes have joined. This adds a LUN as the coordinator.
+
+        Each resource has the keys of `[[group.resource]]`. `disks` names the group's LUNs, by default the first one.
+        `group` has further keys of `[[group]]`, and `settings` further keys of the file's top level.
+        """
+        if isinstance(nodes, str):
+            raise TypeError("nodes must be a list of names, not a string")
+        if disks is None:
+            disks = {"0": self.disks[0]}
+        return Cluster(self, resources, nodes, disks, group or {}, settings or {})
+
+    def reserve_host(self) -> str:
+        """Return a loopback IP address that no parallel test gets, so that a daemon can listen on a fixed port."""
+        self._check_running("reserve_host")
+        return _settings.reserve_host(self._hosts)
 
     def _running_nodes(self) -> Nodes:
         self._check_running("lunkeep-initiator")

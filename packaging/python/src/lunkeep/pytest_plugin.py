@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from . import Disk, Target
+from . import Cluster, Daemon, Disk, Target
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -61,3 +61,18 @@ def lunkeep_target(request: pytest.FixtureRequest, lunkeep_target_factory: Calla
 def lunkeep_disk(lunkeep_target: Target) -> Disk:
     """LUN 0 of `lunkeep_target`."""
     return lunkeep_target.disks[0]
+
+
+@pytest.fixture
+def lunkeep_daemon(lunkeep_target: Target) -> Callable[..., Daemon]:
+    """A function `(node, *command, env=None)` that starts your program as a node of `lunkeep_target`.
+
+    The program and its descendants end with the test, and a failed test shows their output.
+    """
+    return lunkeep_target.start_daemon
+
+
+@pytest.fixture
+def lunkeep_cluster(lunkeep_target: Target) -> Callable[..., Cluster]:
+    """A function that starts cluster nodes for your resources, with the arguments of `Target.start_cluster`."""
+    return lunkeep_target.start_cluster
