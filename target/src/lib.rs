@@ -1,5 +1,7 @@
 //! The Lunkeep target: serves virtual disk images as iSCSI LUNs.
 //!
+//! # Give a test a disk
+//!
 //! [`EmbeddedTarget`] runs a target inside a test, synchronous or not, on a free loopback port:
 //!
 //! ```
@@ -10,7 +12,55 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
-//! For several LUNs, authentication or a backend of your own, start with [`server`].
+//! # Serve several LUNs, with CHAP
+//!
+//! An [`EmbeddedBuilder`] describes the target, and an [`EmbeddedLun`] each of its disks:
+//!
+//! ```
+//! use lunkeep_target::{EmbeddedLun, EmbeddedTarget};
+//!
+//! let target = EmbeddedTarget::builder()
+//!     .memory(64 << 20)
+//!     .lun(EmbeddedLun::memory(1 << 30).block_size(4096))
+//!     .chap("alice", "alice's secret")
+//!     .start()?;
+//! assert!(target.lun_url(1).ends_with("/1"));
+//! # Ok::<(), std::io::Error>(())
+//! ```
+//!
+//! # Cut the power, or restart
+//!
+//! A power cut loses the writes that were not flushed, so it finds a missing flush. [`PowerLoss`] loses only some.
+//!
+//! ```
+//! let mut target = lunkeep_target::EmbeddedTarget::memory(64 << 20)?;
+//! // Let your program write here.
+//! let cut = target.cut_power()?;
+//! assert_eq!(cut.lost_blocks, 0, "a flush is missing");
+//!
+//! target.stop()?; // The port refuses connections.
+//! target.restart()?; // It serves the same data on the same port.
+//! # Ok::<(), std::io::Error>(())
+//! ```
+//!
+//! # Inject a fault
+//!
+//! A [`Fault`](server::faults::Fault) fails, delays, drops or corrupts the commands that it matches:
+//!
+//! ```
+//! use lunkeep_target::server::faults::{Fault, FaultEffect, FaultOperation, SenseKey};
+//!
+//! let target = lunkeep_target::EmbeddedTarget::memory(64 << 20)?;
+//! let mut fault = Fault::new(FaultEffect::sense(SenseKey::MediumError, 0x11, 0));
+//! fault.operation = Some(FaultOperation::Read);
+//! fault.times = Some(1);
+//! target.inject(fault)?; // The next read fails.
+//! # Ok::<(), std::io::Error>(())
+//! ```
+//!
+//! # Build a server of your own
+//!
+//! To listen on other addresses or serve another kind of storage, start with [`server`].
 //!
 //! | Module | Contents |
 //! |---|---|

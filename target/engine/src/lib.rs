@@ -5,7 +5,6 @@
 #![allow(rustdoc::private_intra_doc_links, reason = "most of the documentation is for maintainers")]
 
 pub mod backend;
-#[doc(hidden)]
 pub mod faults;
 #[doc(hidden)]
 pub mod iscsi;

@@ -46,6 +46,8 @@ use std::sync::Arc;
 pub use blocking::into_disk;
 pub use buffer::Buffer;
 pub(crate) use buffer::allocated_len;
+#[doc(no_inline)]
+pub use bytes::Bytes;
 pub use disk::IoEngine;
 pub use interface::Backend;
 pub(crate) use job::cached;

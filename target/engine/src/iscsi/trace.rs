@@ -18,7 +18,9 @@ use lunkeep_common::pdu::{Digests, RawPdu, TargetPdu};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::device::reservation::{Relation, Reservation};
+#[doc(inline)]
+pub use crate::device::reservation::Relation;
+use crate::device::reservation::Reservation;
 use crate::limits::{TRACE_LEN_MAX, TRACES_MAX};
 use crate::tasks;
 

@@ -2,14 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use lunkeep_common::login::chap::ChapAlgorithm;
-use lunkeep_common::login::target_side::Authentication;
+#[doc(inline)]
+pub use lunkeep_common::login::chap::{ChapAlgorithm, ChapCredentials, ChapPolicy, ChapSecret};
+#[doc(inline)]
+pub use lunkeep_common::login::target_side::Authentication;
+#[doc(inline)]
+pub use lunkeep_common::login::{DigestPolicy, Offer, OfferError, TaskReporting, ValidOffer};
+#[doc(inline)]
+pub use lunkeep_common::text::address::TargetAddress;
 
 pub use crate::backend::IoEngine;
+#[doc(inline)]
+pub use crate::device::{CommandLimits, Identity, LogicalUnitConfig, MediumShape, TaskLimits};
 use crate::iscsi::single_path::NamePattern;
 use crate::limits::MEMORY_BUDGET_DEFAULT;
 pub use crate::lun::config::{ReservationConfig, UnitConfig};
 pub use crate::lun::throttle::IoLimits;
+#[doc(inline)]
+pub use crate::session::SessionSettings;
 use crate::store::PortNumbers;
 use crate::store::known_disks::KnownDisks;
 pub use crate::topology::config::{

@@ -3,6 +3,7 @@
 pub mod config;
 mod handle;
 mod listener;
+pub mod names;
 mod run;
 
 #[doc(hidden)]
@@ -16,6 +17,8 @@ pub use handle::{
 pub use listener::{check_address, is_address_missing};
 pub use run::{Server, ShutdownReport};
 
+#[doc(inline)]
+pub use crate::device::{ChangeRefusal, InvalidShape, MediumChange};
 #[doc(inline)]
 pub use crate::faults;
 pub use crate::iscsi::trace;

@@ -90,3 +90,8 @@ pub use lun_state::{
 pub use parameters::{FileParameters, MemoryParameters, ParameterStore};
 pub use ports::{PortNumbers, TooManyPorts};
 pub use reservations::FileState;
+
+#[doc(inline)]
+pub use crate::device::reservation::{Holder, Record, Registration, Reservation};
+#[doc(inline)]
+pub use crate::device::{AccessState, FenceFailure, Nexus, RemoteChange, ReservationEvent, SavedParameters};

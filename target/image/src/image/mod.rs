@@ -91,6 +91,7 @@ pub use format::{Format, UnknownFormat};
 pub use health::Health;
 pub use measure::FileSize;
 pub use memory_file::MemoryFile;
+pub use pack::PackError;
 #[doc(hidden)]
 pub use pins::PinCounts;
 pub(crate) use provisional::is_provisional;
@@ -101,5 +102,7 @@ pub use report::{CheckReport, Finding, ImageInfo, ParentInfo, Severity};
 pub use sidecar::MetadataSidecar;
 #[doc(hidden)]
 pub use storage::Storage;
+#[doc(no_inline)]
+pub use uuid::Uuid;
 #[doc(hidden)]
 pub use vhd::Layer as VhdLayer;
