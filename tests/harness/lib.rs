@@ -55,6 +55,11 @@ pub mod wire;
 #[doc = include_str!("../../docs/programming/library.md")]
 mod library_guide {}
 
+/// Runs the examples in the guide to embedding the target.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/programming/embedding.md")]
+mod embedding_guide {}
+
 /// Compiles the examples in the locks guide.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/programming/locks.md")]
