@@ -1,40 +1,59 @@
-//! An iSCSI initiator on tokio, for programs that share disks and fail over. It needs neither root nor kernel modules.
+//! An iSCSI initiator for programs that share disks and fail over. It needs neither root nor kernel modules.
 //!
-//! | Type | Purpose |
-//! |---|---|
-//! | [`Disk`] | Read and write a LUN, with reconnection and multipath |
-//! | [`Claim`] | Own one or more LUNs; the target rejects the writes of all other nodes |
-//! | [`Standby`] | Take over LUNs when their owner fails |
-//! | [`Options`] | Open any of the three with other than the default settings |
-//! | [`Error`] | The error of all of them |
+//! | Job | Without tokio | On tokio |
+//! |---|---|---|
+//! | Read and write a LUN, with reconnection and multipath | [`blocking::Disk`] | [`Disk`], [`DiskFile`] |
+//! | Own LUNs, so that the target rejects the writes of all other nodes | [`blocking::Claim`] | [`Claim`] |
+//! | Take LUNs over when their owner fails | [`blocking::Standby`] | [`Standby`] |
+//! | Get the disks from `claim` or the node daemon (feature `nbd`) | `blocking::Service` | `Service` |
+//! | List a portal's targets | [`blocking::discover`] | [`Options::discover`] |
+//! | Send reservation commands, or any CDB | | [`Options::session`] |
 //!
-//! # Read and write
+//! [`Options`] has CHAP, further paths and all other settings. Every call fails with an [`Error`], which converts to
+//! an `io::Error`. Claims and their loss are logged through `tracing`.
+//!
+//! # Use a disk as a file
 //!
 //! ```no_run
-//! # async fn example() -> Result<(), lunkeep_initiator::Error> {
-//! let disk = lunkeep_initiator::Disk::open("iscsi://192.0.2.1/iqn.2026-11.org.example:lab/0").await?;
-//! disk.write(0, vec![7; 4096]).await?;
-//! disk.flush().await?;
-//! assert_eq!(disk.read(0, 4096).await?, vec![7; 4096]);
-//! # Ok(())
-//! # }
+//! use std::os::unix::fs::FileExt;
+//!
+//! let disk = lunkeep_initiator::blocking::Disk::open("iscsi://192.0.2.1/iqn.2026-11.org.example:lab/0")?;
+//! disk.write_all_at(b"any offset, any length", 1000)?;
+//! disk.sync_all()?;
+//! # Ok::<(), std::io::Error>(())
 //! ```
 //!
 //! # Fail over
 //!
-//! Run this on every node. One becomes the owner, and another takes over when it dies or freezes. The nodes need no connection to each other.
+//! Run this on every node. One becomes the owner, and another takes over when it dies or freezes. The nodes need no
+//! connection to each other.
 //!
 //! ```no_run
 //! use lunkeep_initiator::{Claim, Error, Options};
 //!
-//! async fn run(data: &str, log: &str, node: u16) -> Result<(), Error> {
-//!     let standby = Options::new(data).disk(log).node(node).standby().await?;
+//! async fn run(url: &str, node: u16) -> Result<(), Error> {
+//!     let standby = Options::new(url).node(node).standby().await?;
 //!     standby.run(tokio::signal::ctrl_c(), serve).await
 //! }
 //!
 //! async fn serve(claim: Claim) -> Result<(), Error> {
-//!     claim.disks()[1].write_durable(0, vec![7; 4096]).await
+//!     claim.write_durable(0, "started").await?;
+//!     claim.stopping().await;
+//!     claim.write_durable(0, "stopped").await
 //! }
+//! ```
+//!
+//! # Test a target
+//!
+//! ```no_run
+//! use lunkeep_initiator::iscsi::commands::PersistentReadKeys;
+//!
+//! # async fn example(url: &str) -> Result<(), lunkeep_initiator::Error> {
+//! let lun = lunkeep_initiator::Options::new(url).session().await?;
+//! lun.ready().await?;
+//! println!("{:?}", lun.run(&PersistentReadKeys).await?.keys);
+//! # Ok(())
+//! # }
 //! ```
 //!
 //! The crate's `examples` directory has complete programs.
@@ -43,14 +62,14 @@
 //!
 //! | Module | Contents | Cargo feature |
 //! |---|---|---|
+//! | [`iscsi`] | Sessions, login keys and typed SCSI commands | |
 //! | [`block`] | The block device trait, and LUNs with every timer and policy exposed | |
 //! | [`cluster`] | Claims, locks and membership | |
-//! | [`iscsi`] | Discovery, sessions and typed SCSI commands | |
 //! | `nbd` | An NBD server for any block device | `nbd` |
 //! | `conformance` | Reservation tests for any target | `conformance` |
 //!
 //! The features `cli` and `node` add the `lunkeep-initiator` program and its node daemon. All features are on by
-//! default. The types at the crate root need none of them.
+//! default.
 
 #![forbid(unsafe_code)]
 
@@ -64,9 +83,12 @@ pub mod conformance;
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use cluster::claim::{DiskLayout, Lease};
+#[cfg(feature = "nbd")]
+#[doc(inline)]
+pub use lunkeep_initiator_client::api::Service;
 #[doc(inline)]
 pub use lunkeep_initiator_client::api::{
-    Claim, Disk, Error, ErrorKind, Mode, Options, Owner, Standby, Status, Successor,
+    Claim, Disk, DiskFile, Error, ErrorKind, Mode, Options, Owner, Standby, Status, Successor, blocking,
 };
 #[cfg(feature = "nbd")]
 #[doc(inline)]

@@ -188,9 +188,10 @@ def test_lease_of_hung_claim_ends_before_successor_starts(lunkeep_disk, tmp_path
 def test_status_shows_restart_of_target_as_pause(lunkeep_target, lunkeep_disk):
     with lunkeep.claim(lunkeep_disk.url) as claim:
         lunkeep_target.kill()
-        assert next(status for status in claim.watch() if status.is_paused and not status.is_reachable).is_owner
+        unsure = next(status for status in claim.watch() if status.is_paused and not status.is_owner)
+        assert unsure.lease == 0
         lunkeep_target.restart()
-        assert next(status for status in claim.watch() if not status.is_paused).is_owner
+        assert next(status for status in claim.watch() if status.is_owner and not status.is_paused).is_reachable
         claim.write(0, A)
 
 

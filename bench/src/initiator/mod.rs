@@ -4,6 +4,7 @@
 //! Each round runs a load with every generator in turn, so that background noise affects all of them equally.
 //! Ratios are medians of the per-round ratios. CPU time is the generator's own, as the kernel accounts it.
 
+mod blocking;
 mod replay;
 
 use std::fs::File;
@@ -31,8 +32,8 @@ use crate::programs::beside;
 const HELP: &str = "\
 Usage: bench/run initiator [--rounds N] [--time SECONDS] [--no-cut] [--replay] [--help]
 
-Compares three load generators against one lunkeep-target: lunkeep-initiator's session and its block device, and libiscsi's
-iscsi-perf (Debian: libiscsi-bin). Prints IOPS, MB/s, processor time per command of the generator, and the ratios to libiscsi. Then
+Compares four load generators against one lunkeep-target: lunkeep-initiator's session, its block device and its blocking API, and
+libiscsi's iscsi-perf (Debian: libiscsi-bin). Prints IOPS, MB/s, processor time per command of the generator, and the ratios to libiscsi. Then
 compares writes under a claim with and without its replay buffer. Last, it cuts the network for a second under load,
 several times, and prints how long after its return the first request is answered.
 
@@ -50,7 +51,7 @@ const LOADS: &[(&str, u32, u32, bool)] = &[
 ];
 
 const SIZE: u64 = 256 << 20;
-const GENERATORS: [&str; 3] = ["session", "block device", "libiscsi"];
+const GENERATORS: [&str; 4] = ["session", "block device", "blocking", "libiscsi"];
 
 /// The result of one round.
 #[derive(Clone, Copy, Debug)]
@@ -127,7 +128,7 @@ fn compare(url: &str, folder: &Folder, load: (&str, u32, u32, bool), rounds: usi
     let libiscsi = foreign::find("iscsi-perf").is_some();
     let mut results = vec![Vec::new(); GENERATORS.len()];
     for round in 0..rounds {
-        let mut order = [0, 1, 2];
+        let mut order = [0, 1, 2, 3];
         if round % 2 == 1 {
             order.reverse();
         }
@@ -135,6 +136,7 @@ fn compare(url: &str, folder: &Folder, load: (&str, u32, u32, bool), rounds: usi
             results[generator].push(match generator {
                 0 => session(url, folder.path(), load, time),
                 1 => block_device(url, load, time),
+                2 => blocking::read(url, folder.path(), load, time),
                 _ if libiscsi => iscsi_perf(url, load, time),
                 _ => Round { iops: f64::NAN, cpu_us: f64::NAN },
             });
@@ -143,7 +145,7 @@ fn compare(url: &str, folder: &Folder, load: (&str, u32, u32, bool), rounds: usi
     for (name, rounds) in GENERATORS.iter().zip(&results) {
         let middle = |value: fn(&Round) -> f64| median(rounds.iter().map(value));
         let ratio = |value: fn(&Round) -> f64| {
-            median(rounds.iter().zip(&results[2]).map(|(ours, theirs)| value(ours) / value(theirs)))
+            median(rounds.iter().zip(&results[3]).map(|(ours, theirs)| value(ours) / value(theirs)))
         };
         let iops = middle(|round| round.iops);
         println!(

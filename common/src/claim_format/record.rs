@@ -35,11 +35,13 @@ pub struct ClaimRecord {
 pub enum RecordError {
     /// The block is not empty, but holds something other than a claim record.
     #[error(
-        "the block for the claim record holds other data; `claim URL --migrate` switches to a whole-disk claim"
+        "the block for the claim record holds other data; `lunkeep-initiator claim URL --migrate` switches to a whole-disk claim"
     )]
     Foreign,
     /// The block has the right magic number but a wrong checksum.
-    #[error("the claim record has a wrong checksum; `claim URL --migrate` writes a new one outside the data")]
+    #[error(
+        "the claim record has a wrong checksum; `lunkeep-initiator claim URL --migrate` writes a new one outside the data"
+    )]
     Damaged,
 }
 

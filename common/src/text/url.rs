@@ -27,7 +27,7 @@ pub enum UrlError {
     Iser,
     #[error(
         "cannot tell whether the IQN before the @ is followed by a password; write user%password, or remove the user \
-         from the URL and give it with --chap-user (`user` in a node configuration)"
+         from the URL and give it as the CHAP user"
     )]
     AmbiguousUser,
     #[error("the target name must be 1 to 223 bytes of printable text")]

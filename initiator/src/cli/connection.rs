@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use lunkeep_common::login::DigestPolicy;
-use lunkeep_common::name::IscsiName;
+use lunkeep_common::name::{IscsiName, Isid};
 
 use super::failure::Failure;
 use super::output;
 use super::url::Url;
 use crate::api::login::{self, Login, LoginError, Secret};
+use crate::iscsi::StateError;
 use crate::iscsi::engine::state::Slot;
 use crate::iscsi::engine::{Identity, Initiator, LunHandle};
 use crate::limits::CONNECTIONS_MAX;
@@ -98,8 +99,10 @@ impl Digest {
 /// An initiator, and the lock that keeps other processes from using its ISID.
 pub(super) struct Node {
     pub(super) initiator: Initiator,
-    pub(super) slot: Slot,
+    /// `None` if the state directory cannot be written, and the ISID is random.
+    pub(super) slot: Option<Slot>,
     pub(super) name: IscsiName,
+    pub(super) isid: Isid,
 }
 
 impl ConnectionArguments {
@@ -107,30 +110,32 @@ impl ConnectionArguments {
     pub(super) fn login(&self) -> Login {
         Login {
             initiator_name: self.initiator_name.clone(),
-            node_name: None,
             state_dir: self.state.clone(),
             slot: self.slot,
-            skipped: Vec::new(),
             chap_user: self.chap_user.clone(),
             chap_secret: self.chap_secret_file.clone().map(Secret::File),
             target_user: self.target_user.clone(),
             target_secret: self.target_secret_file.clone().map(Secret::File),
-            chap_algorithm: None,
             header_digest: self.header_digest.policy(),
             data_digest: self.data_digest.policy(),
             connections: self.connections,
             error_recovery_level: self.error_recovery_level,
             timeout: self.limit(),
             warn: |message| output::note(format_args!("note: {message}")),
+            ..Login::default()
         }
     }
 
     /// Locks one of this node's ISIDs, and creates an initiator that uses it.
     pub(super) fn node(&self, url: &Url) -> Result<Node, Failure> {
-        let (slot, identity) = self.login().take_slot(0)?;
-        let name = identity.name.clone();
+        self.node_with(&self.login(), url)
+    }
+
+    fn node_with(&self, login: &Login, url: &Url) -> Result<Node, Failure> {
+        let (slot, identity) = login.take_slot(0)?;
+        let Identity { name, isid } = identity.clone();
         let initiator = self.initiator(identity, url, false)?;
-        Ok(Node { initiator, slot, name })
+        Ok(Node { initiator, slot, name, isid })
     }
 
     /// Creates an initiator with `identity`. If `digests` is set, header and data digests are required.
@@ -149,7 +154,16 @@ impl ConnectionArguments {
 
     /// Logs in to the target of a URL.
     pub(super) async fn open(&self, url: &Url) -> Result<(Node, LunHandle), Failure> {
-        let node = self.node(url)?;
+        self.open_with(&self.login(), url).await
+    }
+
+    /// Like [`Self::open`], for a command that changes reservations. The next command must be the same port.
+    pub(super) async fn open_to_register(&self, url: &Url) -> Result<(Node, LunHandle), Failure> {
+        self.open_with(&Login { registers: true, ..self.login() }, url).await
+    }
+
+    async fn open_with(&self, login: &Login, url: &Url) -> Result<(Node, LunHandle), Failure> {
+        let node = self.node_with(login, url)?;
         let session = node.initiator.login(&url.portal, &url.target).await?;
         Ok((node, session.lun(url.lun)))
     }
@@ -172,6 +186,9 @@ impl ConnectionArguments {
 impl From<LoginError> for Failure {
     fn from(error: LoginError) -> Self {
         match error {
+            LoginError::State(error @ StateError::Io { .. }) => {
+                Self::local(format!("{error}; name a writable directory with --state DIR"))
+            }
             LoginError::State(error) => error.into(),
             LoginError::NoStateDir => Self::usage("neither XDG_STATE_HOME nor HOME is set; use --state DIR"),
             LoginError::NoUser => Self::usage("CHAP needs --chap-user (or a user in the URL)"),

@@ -34,13 +34,7 @@ struct Portal<'a> {
 
 pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let node = arguments.connection.node(&arguments.url)?;
-    let mut found = node.initiator.discover(&arguments.url.portal).await?;
-    for target in &mut found {
-        // A target without addresses is reachable at the queried portal (RFC 7143 Appendix C).
-        if target.addresses.is_empty() {
-            target.addresses.push(arguments.url.portal.clone());
-        }
-    }
+    let found = node.initiator.discover(&arguments.url.portal).await?;
     if arguments.connection.json {
         output::json(&found.iter().map(document).collect::<Vec<_>>());
         return Ok(());

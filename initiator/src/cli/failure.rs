@@ -144,7 +144,7 @@ impl From<Error> for Failure {
             // `SubmitError::Ending` counts as a lost session: the target has requested a logout.
             Error::Lost { .. } | Error::Listing { .. } | Error::Submit(SubmitError::Ending) => Exit::Lost,
             Error::LoginConfig(_) => Exit::Usage,
-            Error::Random(_) | Error::Submit(_) => Exit::Failure,
+            Error::Random(_) | Error::Submit(_) | Error::NoRuntime => Exit::Failure,
         };
         Self { exit, message: error.to_string() }
     }

@@ -14,6 +14,7 @@ use super::failure::Failure;
 use super::url::Url;
 use super::{output, size, url};
 use crate::cli::argument::RedactingParser;
+use crate::iscsi::Slot;
 use crate::iscsi::engine::retry::until_processed;
 use crate::iscsi::engine::{Error, LunHandle};
 
@@ -50,7 +51,7 @@ struct SessionPart {
     tsih: u16,
     initiator: String,
     isid: String,
-    slot: u16,
+    slot: Option<u16>,
     header_digest: bool,
     data_digest: bool,
     initial_r2t: bool,
@@ -62,6 +63,15 @@ struct SessionPart {
     max_outstanding_r2t: u16,
     max_connections: u16,
     error_recovery_level: u8,
+}
+
+impl SessionPart {
+    fn port(&self) -> String {
+        match self.slot {
+            Some(slot) => format!("{} (ISID {}, slot {slot})", self.initiator, self.isid),
+            None => format!("{} (random ISID {})", self.initiator, self.isid),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -193,8 +203,8 @@ fn session(node: &Node, lun: &LunHandle) -> SessionPart {
         portal_group: info.portal_group.map(|group| group.0),
         tsih: info.tsih.0,
         initiator: node.name.as_given().to_owned(),
-        isid: node.slot.identity().isid.to_string(),
-        slot: node.slot.number(),
+        isid: node.isid.to_string(),
+        slot: node.slot.as_ref().map(Slot::number),
         header_digest: info.connection.digests.header,
         data_digest: info.connection.digests.data,
         initial_r2t: info.parameters.initial_r2t,
@@ -240,7 +250,7 @@ impl fmt::Display for Document {
         let mut rows = vec![
             ("Target", session.target.clone()),
             ("Portal", session.portal.clone()),
-            ("Initiator", format!("{} (ISID {}, slot {})", session.initiator, session.isid, session.slot)),
+            ("Initiator", session.port()),
             ("Digests", format!("header {}, data {}", on(session.header_digest), on(session.data_digest))),
             ("LUN", format!("{} of {}", device.lun, luns.join(", "))),
             ("Device", format!("{} {} {}", device.vendor, device.product, device.revision)),

@@ -19,8 +19,10 @@
 //!
 //! An unexpected ISID, task tag, stage or StatSN is a [`Deviation`]: the stage that counts is our own.
 //!
-//! The initiator always starts in the security stage, with AuthMethod=None if it has no credentials. Every
-//! target supports that, and it lets the target report that it requires authentication.
+//! The initiator starts in the security stage, with AuthMethod=None if it has no credentials. Every target
+//! supports that, and it lets the target report that it requires authentication. Only a discovery session without
+//! credentials starts in the operational stage, as those of libiscsi and open-iscsi do: gotgt reads SessionType in
+//! no other stage, and a key must not be declared twice (§6.3).
 
 mod config;
 mod failure;
@@ -131,12 +133,19 @@ impl InitiatorLogin {
         if config.tsih.0 != 0 {
             negotiation.set_not_leading();
         }
-        text.push(Key::AuthMethod, config.authentication.methods().join(","));
+        let skips_security = matches!(config.session, InitiatorSession::Discovery)
+            && matches!(config.authentication, InitiatorAuthentication::None);
+        if skips_security {
+            text.append(negotiation.begin());
+            text.append(negotiation.declare());
+        } else {
+            text.push(Key::AuthMethod, config.authentication.methods().join(","));
+        }
         // If we do not require authentication, ask to leave the security stage (T bit) in the first request.
         let ready = config.authentication.allows_none();
         let mut login = Self {
             random,
-            state: State::Security,
+            state: if skips_security { State::Operational } else { State::Security },
             authentication: AuthenticationState::Offered,
             negotiation,
             receiver: TextReceiver::default(),

@@ -80,9 +80,20 @@ fn first_request_has_target_name_and_auth_methods() {
         !first.header.transit && shown(&first.data).ends_with("AuthMethod=CHAP"),
         "with mutual CHAP, the first request must offer only CHAP and leave the T bit clear"
     );
-    let (_, first) =
-        start(InitiatorLoginConfig { session: InitiatorSession::Discovery, ..config(Offer::initiator()) });
-    assert!(shown(&first.data).ends_with("SessionType=Discovery AuthMethod=None"));
+}
+
+/// gotgt reads SessionType only in the operational stage.
+#[test]
+fn discovery_skips_the_security_stage_unless_it_has_credentials() {
+    let discovery =
+        InitiatorLoginConfig { session: InitiatorSession::Discovery, ..config(Offer::initiator()) };
+    let (_, first) = start(discovery.clone());
+    let text = shown(&first.data);
+    assert_eq!(first.header.current_stage, Stage::OperationalNegotiation);
+    assert!(text.contains("SessionType=Discovery") && !text.contains("AuthMethod"), "{text}");
+
+    let (_, first) = start(with_chap(discovery, SECRET, None));
+    assert_eq!(first.header.current_stage, Stage::SecurityNegotiation);
 }
 
 #[test]

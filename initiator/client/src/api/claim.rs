@@ -1,21 +1,23 @@
-//! This node's claim on one or more LUNs, and the task that detects when the claim is lost or given up.
+//! This node's claim on one or more LUNs.
 
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tracing::info;
 
 use super::disk::Backend;
+use super::error::require_runtime;
+use super::lifecycle::Lifecycle;
+use super::monitor::{Monitor, set_once};
 use super::open_set::OpenSet;
 use super::{Disk, Error, ErrorKind, Options, Owner, Status};
 use crate::block::{Answer, BlockDevice as _, Cause, Io, IoError, Outcome};
 use crate::cluster::claim::driver::{ClaimError, Claimed, Successors};
-use crate::cluster::claim::{Event, Lease, NodeId, Phase};
+use crate::cluster::claim::{Lease, NodeId, Phase};
 use crate::cluster::keys::same_claim;
 
 /// One or more LUNs that this node owns. It dereferences to the first of its [`disks`](Self::disks).
@@ -39,7 +41,8 @@ pub(super) struct Held {
     pub(super) set: OpenSet,
     /// Why the claim ended. Set once.
     end: watch::Sender<Option<Cause>>,
-    /// The `monitor` task. Dropping this field aborts the task, so that the session can close.
+    lifecycle: Arc<Lifecycle>,
+    /// The [`Monitor`]'s task. Dropping this field aborts the task, so that the session can close.
     _monitor: JoinSet<()>,
 }
 
@@ -65,9 +68,18 @@ impl Claim {
             }
         };
         let end = watch::Sender::new(None);
+        info!(disk = set.name(), epoch, "claimed the disk");
+        let lifecycle = Arc::new(Lifecycle::default());
+        let monitor = Monitor {
+            set: set.observer(),
+            events,
+            path_timeout,
+            lifecycle: lifecycle.clone(),
+            end: end.clone(),
+        };
         let mut tasks = JoinSet::new();
-        tasks.spawn(monitor(set.observer(), events, path_timeout, end.clone()));
-        let held = Arc::new(Held { set: set.clone(), end, _monitor: tasks });
+        tasks.spawn(monitor.run());
+        let held = Arc::new(Held { set: set.clone(), end, lifecycle, _monitor: tasks });
         let disks = (0..set.disks().len()).map(|index| Disk::new(Backend::Claim(held.clone(), index)));
         Ok(Self { disks: disks.collect(), held, epoch })
     }
@@ -108,7 +120,7 @@ impl Claim {
     /// Completes when the claim has ended, even if no I/O is in progress. Cancel safe.
     ///
     /// The error is [`ErrorKind::ClaimLost`] if this node was fenced, or could not confirm its claim within
-    /// [`Options::path_timeout`]. It is [`ErrorKind::Closed`] after `park`, `hand_over`, `release` or `close`. Drop or
+    /// [`Options::path_timeout`], or missed a [report](Self::report_healthy). It is [`ErrorKind::Closed`] after `park`, `hand_over`, `release` or `close`. Drop or
     /// [`close`](Disk::close) the claim before claiming the LUN again.
     pub async fn lost(&self) -> Error {
         match self.held.ended().await {
@@ -117,12 +129,59 @@ impl Claim {
         }
     }
 
+    /// Completes when the service should finish: [`Standby::run`](super::Standby::run) is shutting down, or the
+    /// claim has ended. Cancel safe.
+    ///
+    /// A service that has called this or [`is_stopping`](Self::is_stopping) keeps the claim at shutdown until it
+    /// returns, for at most [`Options::stop_timeout`].
+    pub fn stopping(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
+        self.held.lifecycle.heed_stop();
+        // The future has no reference to the sessions, so it does not keep a dropped claim alive.
+        let lifecycle = self.held.lifecycle.clone();
+        let mut end = self.held.end.subscribe();
+        async move {
+            tokio::select! {
+                () = lifecycle.stop_requested() => {}
+                _ = end.wait_for(Option::is_some) => {}
+            }
+        }
+    }
+
+    /// Whether [`stopping`](Self::stopping) would complete now.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.held.lifecycle.heed_stop();
+        self.held.lifecycle.is_stop_requested() || self.has_ended()
+    }
+
+    /// Reports that the service works, and promises the next report within `next_within`.
+    ///
+    /// If that report does not come, the claim is [lost](Self::lost) and its heartbeats stop, so that a standby
+    /// replaces a deadlocked service. The time begins again after an outage of the target. A service that never
+    /// reports is not watched.
+    pub fn report_healthy(&self, next_within: Duration) {
+        self.held.lifecycle.report_healthy(next_within);
+    }
+
+    pub(super) fn lifecycle(&self) -> &Arc<Lifecycle> {
+        &self.held.lifecycle
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.held.end.borrow().is_some()
+    }
+
+    /// The disks' name in the log.
+    pub(super) fn name(&self) -> &str {
+        self.held.set.name()
+    }
+
     /// Flushes, gives up the claim and logs out. The LUNs stay reserved for the cluster, and any node of the
     /// cluster can claim them immediately.
     ///
     /// If the flush fails, this node keeps the claim, so that the caller can write the lost data again.
     pub async fn park(&self) -> Result<(), Error> {
-        self.leave(self.held.set.park()).await
+        self.leave("parked", self.held.set.park()).await
     }
 
     /// Waits until another node has asked to [succeed](Options::succeed) this one, lets it read the disks, and
@@ -141,7 +200,7 @@ impl Claim {
         let successor = NodeId::new(node)
             .ok_or_else(|| Error::invalid(format!("node number {node} is above {}", NodeId::MAX)))?;
         let mut is_taken = false;
-        self.leave(async {
+        self.leave("handed over", async {
             self.held.set.hand_over(successor).await?;
             is_taken = self.held.set.see_taken().await;
             Ok(())
@@ -162,7 +221,7 @@ impl Claim {
     /// Not available for a shared claim. If the flush fails, this node keeps the claim.
     pub async fn release(&self) -> Result<(), Error> {
         let releases = join_all(self.held.set.disks().iter().map(Claimed::release));
-        self.leave(async { releases.await.into_iter().collect() }).await
+        self.leave("released", async { releases.await.into_iter().collect() }).await
     }
 
     /// Returns the other nodes that have a reservation key registered on the LUN, including crashed nodes.
@@ -195,10 +254,19 @@ impl Claim {
         self.held.set.first()
     }
 
-    async fn leave(&self, leave: impl Future<Output = Result<(), ClaimError>>) -> Result<(), Error> {
+    /// Flushes, and gives up the claim with `leave`. `done` is the log's word for that.
+    async fn leave(
+        &self,
+        done: &str,
+        leave: impl Future<Output = Result<(), ClaimError>>,
+    ) -> Result<(), Error> {
+        require_runtime()?;
         // Complete every flush, because one that is dropped could take a report of lost writes with it.
         join_all(self.disks.iter().map(Disk::flush)).await.into_iter().collect::<Result<(), _>>()?;
         let left = self.unless_lost(leave).await;
+        if left.is_ok() {
+            info!(disk = self.name(), "{done} the disk");
+        }
         // A claim that has given up only some of its disks cannot go on either.
         if left.is_ok() || self.held.set.disks().iter().any(|disk| disk.phase() == Phase::Idle) {
             self.close().await;
@@ -212,7 +280,8 @@ impl Claim {
         &self,
         operation: impl Future<Output = Result<T, ClaimError>>,
     ) -> Result<T, Error> {
-        if self.held.end.borrow().is_some() {
+        require_runtime()?;
+        if self.has_ended() {
             return Err(self.lost().await);
         }
         tokio::select! {
@@ -245,65 +314,5 @@ impl Held {
     async fn ended(&self) -> Cause {
         let mut end = self.end.subscribe();
         end.wait_for(Option::is_some).await.ok().and_then(|cause| cause.clone()).unwrap_or(Cause::Closed)
-    }
-}
-
-fn set_once(end: &watch::Sender<Option<Cause>>, cause: Cause) {
-    end.send_modify(|end| {
-        end.get_or_insert(cause);
-    });
-}
-
-/// Waits until this node loses one LUN or gives up all, and sends the cause to `end`. After a loss, also closes
-/// the sessions, so that heartbeats cannot resume once the application has stopped its service. The other
-/// LUNs are not parked, because a successor would then not wait for the lease.
-async fn monitor(
-    set: OpenSet,
-    events: Vec<broadcast::Receiver<Event>>,
-    path_timeout: Duration,
-    end: watch::Sender<Option<Cause>>,
-) {
-    let ends = set.disks().iter().zip(events).map(|(disk, events)| async move {
-        loss(disk, events, path_timeout).await.map_or(Ok(()), |reason| Err(Cause::ClaimLost(reason)))
-    });
-    let Err(cause) = try_join_all(ends).await else {
-        return set_once(&end, Cause::Closed);
-    };
-    set.end_lease();
-    set_once(&end, cause.clone());
-    join_all(set.disks().iter().map(|disk| disk.lun().fail(cause.clone()))).await;
-    set.close().await;
-}
-
-/// Waits for this node's claim on the LUN to end. Returns the reason if the claim was lost, or `None` if the
-/// node gave it up with `park` or `release`.
-async fn loss(claimed: &Claimed, mut events: broadcast::Receiver<Event>, limit: Duration) -> Option<String> {
-    const NO_SESSION: &str = "the session cannot be re-established";
-    let mut status = claimed.status();
-    loop {
-        let phase = status.borrow_and_update().phase;
-        let changed = match phase {
-            Phase::Idle => return None,
-            Phase::Lost => break,
-            Phase::Owned => Ok(status.changed().await),
-            _ => timeout(limit, status.changed()).await,
-        };
-        match changed {
-            Ok(Ok(())) => {}
-            Ok(Err(_)) => return Some(NO_SESSION.into()),
-            Err(_) => {
-                return Some(format!(
-                    "it could not be confirmed for {limit:?}; another node may own the LUN"
-                ));
-            }
-        }
-    }
-    // Wait for the `Lost` event, which carries the reason and is sent right after the status changes.
-    loop {
-        match events.recv().await {
-            Ok(Event::Lost(loss)) => return Some(loss.to_string()),
-            Ok(_) | Err(RecvError::Lagged(_)) => {}
-            Err(RecvError::Closed) => return Some(NO_SESSION.into()),
-        }
     }
 }

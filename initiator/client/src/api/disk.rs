@@ -8,28 +8,36 @@ use bytes::Bytes;
 use tokio::sync::broadcast;
 
 use super::claim::Held;
+use super::partial_blocks::{ByteAccess, WriteLocks};
 use super::writers::Writer;
-use super::{Error, ErrorKind, Options};
+use super::{DiskFile, Error, ErrorKind, Options};
 use crate::block::multipath::Multipath;
-use crate::block::{Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, Io, Lun, Refreshed};
+use crate::block::{Answer, BlockDevice, Cause, Event, ExtentsAnswer, Geometry, Io, IoError, Lun, Refreshed};
 use crate::cluster::claim::driver::Claimed;
+#[cfg(feature = "nbd")]
+use crate::nbd::Remote;
 
 /// An open LUN, which reconnects and resends requests when its connection breaks.
 ///
-/// Offsets and lengths are in bytes and must be multiples of [`block_size`](Self::block_size). A request can
-/// be up to 64 MiB; one that needs several commands is not atomic. Concurrent requests complete in any order,
-/// and dropping a request's future aborts it.
+/// Offsets and lengths are in bytes, and can have any value within the disk. A request that needs several
+/// commands is not atomic. Concurrent requests complete in any order, and dropping a request's future aborts it.
+/// [`file`](Self::file) adds a position and tokio's I/O traits.
+///
+/// A write that begins or ends within a [block](Self::block_size) reads that block and writes it back whole.
+/// Clones take turns at this, but other nodes do not, so only one node may write to a block at a time. After a
+/// crash, the rest of the block has its old content, unless the storage behind the target tears single blocks.
 ///
 /// Clones share the session, which ends when the last one is dropped. A resent write can overwrite another
 /// node's newer write, so use a [`Claim`](super::Claim) if several nodes write to the LUN.
 pub struct Disk {
     backend: Backend,
     writer: Arc<Writer>,
+    locks: Arc<WriteLocks>,
 }
 
 impl Clone for Disk {
     fn clone(&self) -> Self {
-        Self { backend: self.backend.clone(), writer: self.writer.child() }
+        Self { backend: self.backend.clone(), writer: self.writer.child(), locks: self.locks.clone() }
     }
 }
 
@@ -41,6 +49,9 @@ pub(super) enum Backend {
     Claim(Arc<Held>, usize),
     /// A disk that a successor expects.
     Expected(Claimed),
+    /// A disk that the process which has started this one serves over NBD.
+    #[cfg(feature = "nbd")]
+    Given(Remote),
 }
 
 impl Backend {
@@ -50,6 +61,17 @@ impl Backend {
             Self::Multipath(paths) => paths,
             Self::Claim(held, index) => &held.set.disks()[*index],
             Self::Expected(disk) => disk,
+            #[cfg(feature = "nbd")]
+            Self::Given(remote) => remote,
+        }
+    }
+
+    /// Every request needs this, so it avoids copying the whole geometry where that is possible.
+    fn block_len(&self) -> u32 {
+        match self {
+            Self::Lun(lun) => lun.block_len(),
+            Self::Claim(held, index) => held.set.disks()[*index].lun().block_len(),
+            _ => self.device().geometry().block_len,
         }
     }
 
@@ -63,7 +85,7 @@ impl Backend {
 
 impl Disk {
     pub(super) fn new(backend: Backend) -> Self {
-        Self { backend, writer: Arc::default() }
+        Self { backend, writer: Arc::default(), locks: Arc::default() }
     }
 
     /// Opens `iscsi://[user[%password]@]host[:port]/target/lun` with the default [`Options`].
@@ -81,22 +103,28 @@ impl Disk {
     /// The logical block size in bytes.
     #[must_use]
     pub fn block_size(&self) -> u32 {
-        self.geometry().block_len
+        self.backend.block_len()
+    }
+
+    /// Returns a clone of this disk with a position, which starts at zero.
+    #[must_use]
+    pub fn file(&self) -> DiskFile {
+        DiskFile::new(self.clone())
     }
 
     /// Reads `len` bytes.
     pub async fn read(&self, offset: u64, len: u64) -> Result<Bytes, Error> {
-        self.request(Io::Read { offset, len }).await
+        self.bytes().read(offset, len).await.map_err(|error| self.explain(error))
     }
 
     /// Writes data, which becomes durable with the next [`flush`](Self::flush).
     pub async fn write(&self, offset: u64, data: impl Into<Bytes>) -> Result<(), Error> {
-        self.run(Io::Write { offset, data: data.into(), force_unit_access: false }).await
+        self.bytes().write(offset, data.into(), false).await.map_err(|error| self.explain(error))
     }
 
     /// Writes data and waits until it is on stable storage (FUA).
     pub async fn write_durable(&self, offset: u64, data: impl Into<Bytes>) -> Result<(), Error> {
-        self.run(Io::Write { offset, data: data.into(), force_unit_access: true }).await
+        self.bytes().write(offset, data.into(), true).await.map_err(|error| self.explain(error))
     }
 
     /// Makes all completed writes durable, or fails with [`WritesLost`](super::ErrorKind::WritesLost).
@@ -105,16 +133,16 @@ impl Disk {
     /// that had unflushed writes. An exclusive claim rewrites lost data itself; see
     /// [`Options::replay_buffer`].
     pub async fn flush(&self) -> Result<(), Error> {
-        self.run(Io::Flush).await
+        self.submit(Io::Flush).await.map(drop).map_err(|error| self.explain(error))
     }
 
     /// Zeroes `len` bytes, deallocating them where possible.
     pub async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), Error> {
-        self.run(Io::WriteZeroes { offset, len, may_unmap: true, force_unit_access: false }).await
+        self.bytes().write_zeroes(offset, len).await.map_err(|error| self.explain(error))
     }
 
     /// Atomically and durably replaces `expected` with `data`, or fails with
-    /// [`Miscompare`](super::ErrorKind::Miscompare).
+    /// [`Miscompare`](super::ErrorKind::Miscompare). Both must be whole blocks.
     ///
     /// If the response is lost, the blocks are read back to find out whether the write happened. For that to
     /// be reliable, write values that never repeat, such as counters.
@@ -124,7 +152,10 @@ impl Disk {
         expected: impl Into<Bytes>,
         data: impl Into<Bytes>,
     ) -> Result<(), Error> {
-        self.run(Io::CompareAndWrite { offset, expected: expected.into(), data: data.into() }).await
+        let data = data.into();
+        let len = data.len() as u64;
+        let io = Io::CompareAndWrite { offset, expected: expected.into(), data };
+        self.bytes().change_blocks(offset, len, io).await.map_err(|error| self.explain(error))
     }
 
     /// Waits for outstanding requests and logs out, without flushing. This ends a claim for all its disks,
@@ -135,20 +166,23 @@ impl Disk {
             Backend::Multipath(paths) => paths.close().await,
             Backend::Claim(held, _) => held.close().await,
             Backend::Expected(disk) => disk.close().await,
+            // The session belongs to the process that serves the disk.
+            #[cfg(feature = "nbd")]
+            Backend::Given(_) => {}
         }
     }
 
-    async fn run(&self, io: Io) -> Result<(), Error> {
-        self.request(io).await.map(drop)
+    fn bytes(&self) -> ByteAccess<'_, Self> {
+        ByteAccess { device: self, block_len: self.block_size().max(1).into(), locks: &self.locks }
     }
 
-    async fn request(&self, io: Io) -> Result<Bytes, Error> {
-        self.submit(io).await.map_err(|error| match (&self.backend, &error.cause) {
+    fn explain(&self, error: IoError) -> Error {
+        match (&self.backend, &error.cause) {
             // RESERVATION CONFLICT always means that this node has lost its claim. Report that now, even if
             // the claim's background task has not yet processed the conflict.
             (Backend::Claim(..), Cause::ReservationConflict) => Error::new(ErrorKind::ClaimLost, error),
             _ => error.into(),
-        })
+        }
     }
 }
 

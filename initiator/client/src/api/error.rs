@@ -13,6 +13,7 @@ use crate::block::multipath::MultipathError;
 use crate::block::{Cause, IoError, OpenError, Outcome};
 use crate::cluster::claim::Failure;
 use crate::cluster::claim::driver::ClaimError;
+use crate::iscsi::commands::CommandError;
 use crate::iscsi::engine::Error as SessionError;
 use crate::iscsi::engine::state::StateError;
 
@@ -29,9 +30,9 @@ pub struct Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The URL or an option is invalid, or a request is unaligned or out of range.
+    /// The URL or an option is invalid, or a request is out of range.
     InvalidInput,
-    /// The state directory or another local resource cannot be used.
+    /// The state directory or another local resource cannot be used, or there is no tokio runtime.
     Local,
     /// The target cannot be reached, or temporarily refuses logins. A request that was already sent may still
     /// be executing.
@@ -125,21 +126,50 @@ impl std::error::Error for Error {
     }
 }
 
+/// `io::Error::downcast` returns the original error.
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
+        let cause = error.inner.downcast_ref::<IoError>().map(|error| &error.cause);
         let kind = match error.kind {
             ErrorKind::InvalidInput => io::ErrorKind::InvalidInput,
             ErrorKind::Unreachable | ErrorKind::Closed => io::ErrorKind::NotConnected,
             ErrorKind::LoginRefused => io::ErrorKind::PermissionDenied,
             ErrorKind::Busy => io::ErrorKind::ResourceBusy,
+            ErrorKind::ClaimLost => io::ErrorKind::StaleNetworkFileHandle,
+            ErrorKind::Miscompare => io::ErrorKind::InvalidData,
             ErrorKind::TimedOut => io::ErrorKind::TimedOut,
+            ErrorKind::Unsupported if matches!(cause, Some(Cause::ReadOnly)) => {
+                io::ErrorKind::ReadOnlyFilesystem
+            }
             ErrorKind::Unsupported => io::ErrorKind::Unsupported,
             ErrorKind::NoSpace => io::ErrorKind::StorageFull,
             ErrorKind::NotFound => io::ErrorKind::NotFound,
-            _ => io::ErrorKind::Other,
+            ErrorKind::Local => match error.inner.downcast_ref() {
+                Some(LoginError::State(StateError::Io { source, .. })) => source.kind(),
+                _ => io::ErrorKind::Other,
+            },
+            // Files report these as EIO, for which there is no kind.
+            ErrorKind::WritesLost | ErrorKind::Device => io::ErrorKind::Other,
         };
         Self::new(kind, error)
     }
+}
+
+impl From<SessionError> for Error {
+    fn from(error: SessionError) -> Self {
+        Self::new(session_kind(&error), error)
+    }
+}
+
+impl From<SessionError> for io::Error {
+    fn from(error: SessionError) -> Self {
+        Error::from(error).into()
+    }
+}
+
+/// Fails where tokio would panic at the first socket, timer or task.
+pub(super) fn require_runtime() -> Result<(), Error> {
+    Ok(crate::iscsi::engine::require_runtime()?)
 }
 
 impl From<IoError> for Error {
@@ -214,6 +244,7 @@ impl From<SetError> for Error {
         match error {
             SetError::Claim(error) => error.into(),
             SetError::SameDisk(_) => Self::new(ErrorKind::InvalidInput, error),
+            SetError::Thread(_) => Self::new(ErrorKind::Local, error),
         }
     }
 }
@@ -222,7 +253,7 @@ impl From<LoginError> for Error {
     fn from(error: LoginError) -> Self {
         let kind = match error {
             LoginError::State(StateError::BadSlot { .. }) => ErrorKind::InvalidInput,
-            LoginError::State(_) => ErrorKind::Local,
+            LoginError::State(_) | LoginError::NoStateDir => ErrorKind::Local,
             _ => ErrorKind::InvalidInput,
         };
         Self::new(kind, error)
@@ -271,8 +302,10 @@ fn session_kind(error: &SessionError) -> ErrorKind {
         E::Login { .. } | E::Redirects { .. } => ErrorKind::LoginRefused,
         E::Command { error, .. } if error.is_conflict() => ErrorKind::Busy,
         E::Command { error, .. } if error.is_absence() => ErrorKind::NotFound,
+        E::Command { error: CommandError::CdbLen { .. }, .. } => ErrorKind::InvalidInput,
+        E::Command { error, .. } if error.is_not_supported() => ErrorKind::Unsupported,
         E::Command { .. } | E::Task { .. } | E::Text { .. } | E::Submit(_) => ErrorKind::Device,
         E::LoginConfig(_) => ErrorKind::InvalidInput,
-        E::Random(_) => ErrorKind::Local,
+        E::Random(_) | E::NoRuntime => ErrorKind::Local,
     }
 }

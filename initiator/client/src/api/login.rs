@@ -17,7 +17,7 @@ use crate::block::multipath::PathConfig;
 use crate::block::{Limits, LunConfig};
 use crate::cluster::claim::{ClaimedConfig, Mode, NodeId};
 use crate::iscsi::engine::secret::{self, SecretError};
-use crate::iscsi::engine::state::{GENERATED_NAME_PREFIX, Slot, StateError, StateFolder};
+use crate::iscsi::engine::state::{GENERATED_NAME_PREFIX, Slot, StateError, StateFolder, temporary_identity};
 use crate::iscsi::engine::{Config, Identity, chap};
 use crate::iscsi::session::Timing;
 
@@ -54,6 +54,8 @@ pub struct Login {
     pub slot: Option<u16>,
     /// ISIDs that must not be chosen automatically.
     pub skipped: Vec<Isid>,
+    /// Whether the sessions register a reservation key. They then need an identity that outlasts the process.
+    pub registers: bool,
     pub chap_user: Option<String>,
     pub chap_secret: Option<Secret>,
     pub target_user: Option<String>,
@@ -64,6 +66,8 @@ pub struct Login {
     pub data_digest: DigestPolicy,
     pub connections: u16,
     pub error_recovery_level: u8,
+    /// The values of the login keys that have no field above.
+    pub other_keys: Offer,
     pub timeout: Duration,
     /// Reports settings that work but are questionable.
     pub warn: fn(&str),
@@ -88,7 +92,7 @@ pub enum Secret {
 /// Why the settings cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum LoginError {
-    #[error("no state directory was given, and neither XDG_STATE_HOME nor HOME is set")]
+    #[error("there is no state directory, because HOME is not set; name one in {STATE_VARIABLE}")]
     NoStateDir,
     #[error(transparent)]
     State(#[from] StateError),
@@ -114,6 +118,7 @@ impl Default for Login {
             state_dir: None,
             slot: None,
             skipped: Vec::new(),
+            registers: false,
             chap_user: None,
             chap_secret: None,
             target_user: None,
@@ -123,6 +128,7 @@ impl Default for Login {
             data_digest: DigestPolicy::Refuse,
             connections: 1,
             error_recovery_level: 0,
+            other_keys: Offer::initiator(),
             timeout: Duration::from_secs(TIMEOUT),
             warn: |message| tracing::warn!("{message}"),
         }
@@ -161,7 +167,7 @@ impl Login {
     pub(super) fn lun(&self, url: &Url, index: u16, path_timeout: Duration) -> Result<LunConfig, LoginError> {
         let (slot, engine) = self.session(url, index)?;
         let config = LunConfig::new(engine, url.portal.clone(), url.target.clone(), url.lun);
-        Ok(LunConfig { slot: Some(slot), limits: self.limits(path_timeout), ..config })
+        Ok(LunConfig { slot, limits: self.limits(path_timeout), ..config })
     }
 
     /// Returns the configuration for a LUN that this node will claim. The session has short timeouts,
@@ -212,7 +218,7 @@ impl Login {
         let (slot, mut engine) = self.session(url, index)?;
         detect_failures_quickly(&mut engine);
         let Url { portal, target, lun, .. } = url.clone();
-        Ok(PathConfig { engine, slot: Some(slot), portal, target, lun })
+        Ok(PathConfig { engine, slot, portal, target, lun })
     }
 
     /// Returns `Limits` that give a request `path_timeout` to wait for a reconnect, plus one command timeout.
@@ -221,36 +227,48 @@ impl Login {
     }
 
     /// Locks one of this node's ISIDs, and configures a session with that ISID.
-    pub(crate) fn session(&self, url: &Url, index: u16) -> Result<(Slot, Config), LoginError> {
+    pub(crate) fn session(&self, url: &Url, index: u16) -> Result<(Option<Slot>, Config), LoginError> {
         let (slot, identity) = self.take_slot(index)?;
         Ok((slot, self.for_url(url).config(identity)?))
     }
 
-    /// Chooses and locks an ISID for a session that will not claim a LUN.
-    pub fn take_slot(&self, index: u16) -> Result<(Slot, Identity), LoginError> {
-        let state = self.state()?;
-        let slot = match self.slot {
-            Some(first) => state.take_slot(Some(first.saturating_add(index)))?,
-            None => state.take_free_slot(&self.skipped)?,
+    /// Chooses and locks an ISID for a session that will not claim a LUN. There is no slot if the session does
+    /// without the state directory, as it may in a container or under a service account.
+    pub fn take_slot(&self, index: u16) -> Result<(Option<Slot>, Identity), LoginError> {
+        let needs_state = self.registers || self.slot.is_some() || self.chosen_state_dir().is_some();
+        let slot = match self.lock_slot(index) {
+            Ok(slot) => Some(slot),
+            Err(LoginError::NoStateDir | LoginError::State(StateError::Io { .. })) if !needs_state => None,
+            Err(error) => return Err(error),
         };
-        slot.mark_idle();
-        let mut identity = slot.identity().clone();
+        let mut identity = match &slot {
+            Some(slot) => slot.identity().clone(),
+            None => temporary_identity(default_state_dir().as_deref())?,
+        };
         if let Some(name) = &self.initiator_name {
             identity.name = name.clone();
         }
         Ok((slot, identity))
     }
 
+    fn lock_slot(&self, index: u16) -> Result<Slot, LoginError> {
+        let state = self.state()?;
+        let slot = match self.slot {
+            Some(first) => state.take_slot(Some(first.saturating_add(index)))?,
+            None => state.take_free_slot(&self.skipped)?,
+        };
+        slot.mark_idle();
+        Ok(slot)
+    }
+
     /// Opens the state directory, creating it if necessary.
     pub fn state(&self) -> Result<StateFolder, LoginError> {
-        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let below = |name, tail| variable(name).filter(|path| path.is_absolute()).map(|path| path.join(tail));
-        let path = (self.state_dir.clone())
-            .or_else(|| variable(STATE_VARIABLE))
-            .or_else(|| below("XDG_STATE_HOME", "lunkeep/initiator"))
-            .or_else(|| below("HOME", ".local/state/lunkeep/initiator"))
-            .ok_or(LoginError::NoStateDir)?;
+        let path = self.chosen_state_dir().or_else(default_state_dir).ok_or(LoginError::NoStateDir)?;
         Ok(StateFolder::open(&path)?)
+    }
+
+    fn chosen_state_dir(&self) -> Option<PathBuf> {
+        self.state_dir.clone().or_else(|| path_in(STATE_VARIABLE))
     }
 
     /// Configures a session with the given initiator name and ISID.
@@ -267,7 +285,7 @@ impl Login {
 
     pub fn offer(&self) -> Result<ValidOffer, LoginError> {
         let Self { header_digest, data_digest, .. } = *self;
-        Ok(Offer { header_digest, data_digest, ..Offer::initiator() }.validate()?)
+        Ok(Offer { header_digest, data_digest, ..self.other_keys.clone() }.validate()?)
     }
 
     pub fn authentication(&self) -> Result<InitiatorAuthentication, LoginError> {
@@ -301,6 +319,18 @@ impl Login {
         }
         Ok(authentication)
     }
+}
+
+fn default_state_dir() -> Option<PathBuf> {
+    if let Some(state_home) = path_in("XDG_STATE_HOME").filter(|path| path.is_absolute()) {
+        return Some(state_home.join("lunkeep/initiator"));
+    }
+    let home = path_in("HOME").filter(|path| path.is_absolute())?;
+    Some(home.join(".local/state/lunkeep/initiator"))
+}
+
+fn path_in(variable: &str) -> Option<PathBuf> {
+    std::env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
 /// The host name, with the node number if one was given, since several nodes may run on one host. Targets

@@ -8,6 +8,7 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::sync::watch;
 
 use super::status::{Status, Tracker};
+use crate::block::LunConfig;
 use crate::cluster::claim::Lease;
 use crate::cluster::claim::driver::{
     ClaimError, ClaimOptions, ClaimSet, Claimed, ClaimedConfig, Pulse, StandbyEvent,
@@ -20,6 +21,8 @@ pub enum SetError {
     Claim(#[from] ClaimError),
     #[error("two of the URLs lead to the same disk, {0}; list each disk once")]
     SameDisk(String),
+    #[error("cannot start the thread that publishes the status: {0}")]
+    Thread(std::io::Error),
 }
 
 /// A [`ClaimSet`] with its status. Clones share the sessions.
@@ -27,6 +30,8 @@ pub enum SetError {
 pub struct OpenSet {
     set: ClaimSet,
     tracker: Arc<Tracker>,
+    /// The disks' URLs without credentials, for the log.
+    names: Arc<[String]>,
 }
 
 impl OpenSet {
@@ -40,6 +45,7 @@ impl OpenSet {
         let name = configs[0].lun.engine.identity.name.clone();
         let targets: Vec<_> = configs.iter().map(|config| config.lun.target.clone()).collect();
         let portals: Vec<_> = configs.iter().map(|config| config.lun.portals.first().cloned()).collect();
+        let names = configs.iter().map(|config| url_without_credentials(&config.lun)).collect();
         let pulses = Pulse::of_disks(configs.len());
         let opening = configs.into_iter().zip(pulses);
         let disks =
@@ -55,9 +61,18 @@ impl OpenSet {
                 }
             }
         }
-        let tracker = Arc::new(Tracker::start(&disks, name, status));
+        let tracker = Arc::new(Tracker::start(&disks, name, status).map_err(SetError::Thread)?);
         let set = ClaimSet::new(disks).ordered_by(|index| (&designators[index], targets[index].as_str()));
-        Ok(Self { set, tracker })
+        Ok(Self { set, tracker, names })
+    }
+
+    /// The name of the first disk, which stands for the set in the log.
+    pub(super) fn name(&self) -> &str {
+        self.name_of(0)
+    }
+
+    pub(super) fn name_of(&self, index: usize) -> &str {
+        &self.names[index]
     }
 
     pub fn status(&self) -> watch::Receiver<Status> {
@@ -71,7 +86,11 @@ impl OpenSet {
 
     /// See [`Claimed::observer`].
     pub(super) fn observer(&self) -> Self {
-        Self { set: self.set.map(Claimed::observer), tracker: self.tracker.clone() }
+        Self {
+            set: self.set.map(Claimed::observer),
+            tracker: self.tracker.clone(),
+            names: self.names.clone(),
+        }
     }
 
     /// See [`ClaimSet::stand_by`]. The status is up to date when this returns.
@@ -115,4 +134,9 @@ impl Deref for OpenSet {
     fn deref(&self) -> &ClaimSet {
         &self.set
     }
+}
+
+fn url_without_credentials(config: &LunConfig) -> String {
+    let portal = config.portals.first().map(ToString::to_string).unwrap_or_default();
+    format!("iscsi://{portal}/{}/{}", config.target, config.lun)
 }

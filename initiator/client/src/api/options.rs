@@ -5,24 +5,28 @@ use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use lunkeep_common::login::{ChapSecret, DigestPolicy};
+use lunkeep_common::login::{ChapSecret, DigestPolicy, Offer};
 use lunkeep_common::name::IscsiName;
-use lunkeep_common::text::TargetAddress;
 use lunkeep_common::text::url::{self, Url};
+use lunkeep_common::text::{DiscoveredTarget, TargetAddress};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::disk::Backend;
+use super::error::require_runtime;
 use super::login::{self, Claimant, Login, Secret};
 use super::open_set::OpenSet;
 use super::{Claim, Disk, Error, ErrorKind, Owner, Standby, Status, Successor};
 use crate::block::multipath::MultipathSettings;
 use crate::cluster::claim::driver::{ClaimError, ClaimOptions, Claimed, DiskLayout};
 use crate::cluster::claim::{self, NodeId};
+use crate::iscsi::engine::{Initiator, LunHandle};
 use crate::limits::LUNS_OF_GROUP_MAX;
 
 /// The maximum value of a timeout option. The command line has the same limit.
 const TIMEOUT_MAX: Duration = Duration::from_hours(24);
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What other nodes can do while the LUN is claimed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,7 +42,7 @@ pub enum Mode {
     Shared,
 }
 
-/// Opens a LUN as a [`Disk`], a [`Claim`] or a [`Standby`].
+/// Opens a LUN as a [`Disk`], a [`Claim`] or a [`Standby`]. The [`blocking`](super::blocking) types take it too.
 ///
 /// The defaults are those of the `lunkeep-initiator` program, so its commands and your program can share a
 /// LUN. An invalid setting is reported when the LUN is opened.
@@ -60,6 +64,8 @@ pub struct Options {
     /// The error from the first invalid setting, which is returned when the LUN is opened.
     error: Option<Error>,
     disks: Vec<Paths>,
+    /// Where to discover targets, if there is no disk. Its target and LUN mean nothing.
+    discovery: Option<Url>,
     login: Login,
     path_timeout: Option<Duration>,
     node: Option<NodeId>,
@@ -67,6 +73,7 @@ pub struct Options {
     mode: Mode,
     claim: ClaimOptions,
     pub(super) standby_timeout: Duration,
+    pub(super) stop_timeout: Duration,
     allow_overlap: bool,
 }
 
@@ -90,9 +97,21 @@ impl Options {
     /// The default options for `iscsi://[user[%password]@]host[:port]/target/lun`. libiscsi's arguments, such
     /// as `?header_digest=crc32c`, override the other options.
     pub fn new(url: &str) -> Self {
-        let options = Self {
+        Self::without_disks().disk(url)
+    }
+
+    /// The default options to [`discover`](Self::discover) the targets at `host[:port]` or
+    /// `iscsi://[user[%password]@]host[:port]`.
+    pub fn at_portal(portal: &str) -> Self {
+        let url = url::discovery(portal).map_err(|error| Error::new(ErrorKind::InvalidInput, error));
+        Self::without_disks().set(url, |options, url| options.discovery = Some(url))
+    }
+
+    fn without_disks() -> Self {
+        Self {
             error: None,
             disks: Vec::new(),
+            discovery: None,
             login: Login::default(),
             path_timeout: None,
             node: None,
@@ -100,9 +119,9 @@ impl Options {
             mode: Mode::default(),
             claim: ClaimOptions::default(),
             standby_timeout: Claimed::STANDBY_TIMEOUT,
+            stop_timeout: STOP_TIMEOUT,
             allow_overlap: false,
-        };
-        options.disk(url)
+        }
     }
 
     /// Adds another LUN, on any target, which is claimed together with the first: see [`Claim::disks`]. Nodes
@@ -139,7 +158,8 @@ impl Options {
     /// never be copied to another machine.
     ///
     /// The default is `$LUNKEEP_INITIATOR_STATE`, `$XDG_STATE_HOME/lunkeep/initiator` or
-    /// `~/.local/state/lunkeep/initiator`.
+    /// `~/.local/state/lunkeep/initiator`. If one of the last two cannot be written, only a claim fails. Other
+    /// sessions get a random ISID, and a random name unless the directory has one.
     pub fn state_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.login.state_dir = Some(path.into());
         self
@@ -200,6 +220,17 @@ impl Options {
     pub fn digests(mut self, required: bool) -> Self {
         let policy = if required { DigestPolicy::Require } else { DigestPolicy::Refuse };
         (self.login.header_digest, self.login.data_digest) = (policy, policy);
+        self
+    }
+
+    /// The values to offer for the login keys, such as `Offer { immediate_data: false, ..Offer::initiator() }`.
+    /// They replace an earlier choice of [`digests`](Self::digests).
+    pub fn login_keys(mut self, keys: Offer) -> Self {
+        self.login.header_digest = keys.header_digest;
+        self.login.data_digest = keys.data_digest;
+        self.login.connections = keys.max_connections;
+        self.login.error_recovery_level = keys.error_recovery_level;
+        self.login.other_keys = keys;
         self
     }
 
@@ -284,6 +315,11 @@ impl Options {
         self.set(timeout, |options, timeout| options.standby_timeout = timeout)
     }
 
+    /// How long [`Standby::run`] lets a service [finish](Claim::stopping) at shutdown. The default is 30 seconds.
+    pub fn stop_timeout(self, timeout: Duration) -> Self {
+        self.set(bounded("stop_timeout", timeout), |options, timeout| options.stop_timeout = timeout)
+    }
+
     /// Turns the [lease](Claim::lease) off, for a service that acts only through its disks. A takeover then
     /// returns as soon as the old owner is fenced, even if its program is still running.
     pub fn allow_overlap(mut self, allowed: bool) -> Self {
@@ -299,8 +335,32 @@ impl Options {
         self
     }
 
+    /// Lists the targets that the portal shows to this initiator, each with at least one address.
+    pub async fn discover(&self) -> Result<Vec<DiscoveredTarget>, Error> {
+        let url = match &self.discovery {
+            Some(url) if self.error.is_none() => url,
+            _ => &self.disks()?[0].url,
+        };
+        let (_slot, config) = self.login.session(url, 0)?;
+        Ok(Initiator::new(config).discover(&url.portal).await?)
+    }
+
+    /// Logs in for raw commands. The session sends only what it is asked to, and never retries or reconnects.
+    ///
+    /// Sessions that are open at the same time are different initiator ports. To return as the same port, and so
+    /// to its registration, choose a [`slot`](Self::slot).
+    pub async fn session(&self) -> Result<LunHandle, Error> {
+        let [Paths { url, .. }] = self.disks()? else {
+            return Err(Error::invalid("a session has one disk; `Session::lun` reaches the target's others"));
+        };
+        let (slot, config) = self.login.session(url, 0)?;
+        let session = Initiator::new(config).login(&url.portal, &url.target).await?;
+        Ok(session.holding(slot).lun(url.lun))
+    }
+
     /// Opens the LUN without claiming it. With several paths, requests go to the least busy one.
     pub async fn open(&self) -> Result<Disk, Error> {
+        require_runtime()?;
         let [disk] = self.disks()? else {
             return Err(Error::invalid("several disks can only be claimed; open each with its own options"));
         };
@@ -378,6 +438,7 @@ impl Options {
 
     /// Logs in to the LUNs without claiming them.
     async fn open_set(&self, heartbeat: bool, status: watch::Sender<Status>) -> Result<OpenSet, Error> {
+        require_runtime()?;
         let disks = self.disks()?;
         let mode = match self.mode {
             Mode::Exclusive => claim::Mode::Exclusive { fence_reads: true },
@@ -412,7 +473,13 @@ impl Options {
 
     /// Returns the disks, of which there is at least one, or an error if any setting was invalid.
     fn disks(&self) -> Result<&[Paths], Error> {
-        self.error.clone().map_or(Ok(&self.disks), Err)
+        if let Some(error) = &self.error {
+            return Err(error.clone());
+        }
+        if self.disks.is_empty() {
+            return Err(Error::invalid("these options name only a portal; add a LUN's URL with `disk`"));
+        }
+        Ok(&self.disks)
     }
 
     fn set_last_disk<T>(self, value: Result<T, Error>, apply: impl FnOnce(&mut Paths, T)) -> Self {
@@ -429,6 +496,30 @@ impl Options {
             Err(error) => self.error = self.error.or(Some(error)),
         }
         self
+    }
+}
+
+impl From<&str> for Options {
+    fn from(url: &str) -> Self {
+        Self::new(url)
+    }
+}
+
+impl From<&String> for Options {
+    fn from(url: &String) -> Self {
+        Self::new(url)
+    }
+}
+
+impl From<String> for Options {
+    fn from(url: String) -> Self {
+        Self::new(&url)
+    }
+}
+
+impl From<&Self> for Options {
+    fn from(options: &Self) -> Self {
+        options.clone()
     }
 }
 

@@ -58,6 +58,7 @@ impl Login {
         paths: &[(Url, u16)],
         settings: MultipathSettings,
     ) -> Result<Multipath, PlainError> {
+        self.registers |= settings.key.is_some();
         loop {
             let configs = paths.iter().map(|(url, index)| self.path(url, *index));
             let configs = configs.collect::<Result<Vec<_>, _>>()?;

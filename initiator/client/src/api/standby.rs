@@ -1,21 +1,26 @@
 //! Waiting to take over disks, and the loop of a failover daemon.
 
 use std::future::poll_fn;
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::{info, warn};
 
+use super::error::require_runtime;
 use super::open_set::OpenSet;
-use super::{Claim, Error, ErrorKind, Options, Status};
+use super::{Claim, Error, ErrorKind, Options, Owner, Status};
+use crate::cluster::claim::driver::StandbyEvent;
 
 /// A node that is logged in to one or more LUNs and ready to take them over.
 ///
 /// Failures are detected through the LUNs alone: the owner sends heartbeats to the target, and standbys watch
 /// them. Heartbeats run on the owner's tokio runtime, so they stop when its process dies, freezes or loses
-/// the target, but not when a single task hangs. Mistaking a live owner for dead cannot damage data, because
-/// the old owner is fenced before the new one starts.
+/// the target. A single task that hangs stops them only if it has [reported its health](Claim::report_healthy).
+/// Mistaking a live owner for dead cannot damage data, because the old owner is fenced before the new one starts.
 #[derive(Debug)]
 pub struct Standby {
     pub(super) set: OpenSet,
@@ -46,7 +51,13 @@ impl Standby {
     /// Dropping the future logs out. If that interrupts a takeover, the LUNs stay reserved until the next
     /// standby takes them.
     pub async fn wait(self) -> Result<Claim, Error> {
-        let attempt = async { Ok(self.set.stand_by(self.options.standby_timeout, |_, _| {}).await?) };
+        require_runtime()?;
+        let attempt = async {
+            let standing_by = self.set.stand_by(self.options.standby_timeout, |index, event| {
+                log_event(self.set.name_of(index), event);
+            });
+            Ok(standing_by.await?)
+        };
         Claim::establish(&self.set, self.options.claim_path_timeout(true), attempt).await
     }
 
@@ -56,44 +67,114 @@ impl Standby {
     /// The future of `serve` is polled only while the [lease](Claim::lease) is valid, and is dropped when the
     /// claim ends, so it never runs beside its successor. Tasks that it spawns must check the lease
     /// themselves. To give way to another node and stand by again, `serve` can park the claim.
+    ///
+    /// When `stop` completes, so does [`Claim::stopping`]. A service that watches for that has
+    /// [`Options::stop_timeout`] to finish its work and return. Any other service is dropped at once.
+    ///
+    /// If the service misses a [health report](Claim::report_healthy), `run` fails with
+    /// [`ErrorKind::ClaimLost`]. It does not stand by again, because the deadlock may well outlast the service.
     pub async fn run<F, E>(self, stop: impl Future, mut serve: impl FnMut(Claim) -> F) -> Result<(), E>
     where
         F: Future<Output = Result<(), E>>,
         E: From<Error>,
     {
         let mut stop = pin!(stop);
-        let options = self.options.clone().wait_for_target(Duration::MAX);
-        let status = self.status.clone();
-        let mut first = Some(self);
+        let mut rounds = Rounds::new(self);
         loop {
-            let claiming = async {
-                match first.take() {
-                    Some(standby) => standby.wait().await,
-                    None => options.standby_with(status.clone()).await?.wait().await,
-                }
-            };
             let claim = tokio::select! {
                 biased;
                 _ = &mut stop => return Ok(()),
-                claim = claiming => claim?,
+                claim = rounds.next_claim() => claim?,
+            };
+            let stopped = async {
+                stop.as_mut().await;
+                let_finish(&claim, rounds.stop_timeout()).await;
             };
             let served = tokio::select! {
                 biased;
-                _ = claim.lost() => None,
-                _ = &mut stop => Some(Ok(())),
-                served = while_leased(&claim, async { serve(claim.clone()).await }) => Some(served),
+                _ = claim.lost() => Ok(()),
+                () = stopped => Ok(()),
+                served = while_leased(&claim, async { serve(claim.clone()).await }) => served,
             };
-            let Some(served) = served else {
-                claim.close().await;
-                continue;
-            };
-            let parked = claim.park().await;
-            claim.close().await;
-            // A request can fail from the loss of the claim before `lost` reports it.
-            let is_lost = parked.as_ref().is_err_and(|error| error.kind() == ErrorKind::ClaimLost);
-            if served.is_ok() || !is_lost {
-                return served.and(parked.map_err(E::from));
+            if let ControlFlow::Break(result) = end_round(&claim, served).await {
+                return result;
             }
+        }
+    }
+}
+
+/// The claims of a failover daemon, one after the other. The blocking API uses them too.
+pub(super) struct Rounds {
+    first: Option<Standby>,
+    options: Options,
+    status: watch::Sender<Status>,
+}
+
+impl Rounds {
+    pub(super) fn new(standby: Standby) -> Self {
+        let options = standby.options.clone().wait_for_target(Duration::MAX);
+        let status = standby.status.clone();
+        Self { first: Some(standby), options, status }
+    }
+
+    pub(super) async fn next_claim(&mut self) -> Result<Claim, Error> {
+        let standby = match self.first.take() {
+            Some(standby) => standby,
+            None => self.options.standby_with(self.status.clone()).await?,
+        };
+        standby.wait().await
+    }
+
+    pub(super) const fn stop_timeout(&self) -> Duration {
+        self.options.stop_timeout
+    }
+}
+
+/// Gives up the claim of a service that has ended with `served`. Breaks with the daemon's result, or continues
+/// if the daemon is to stand by again.
+pub(super) async fn end_round<E: From<Error>>(
+    claim: &Claim,
+    served: Result<(), E>,
+) -> ControlFlow<Result<(), E>> {
+    let had_ended = claim.has_ended();
+    let left = if had_ended { Err(claim.lost().await) } else { claim.park().await };
+    claim.close().await;
+    let is_last = claim.lifecycle().is_stop_requested() || claim.lifecycle().has_failed();
+    let Err(error) = left else {
+        return ControlFlow::Break(served);
+    };
+    // A request of the service can fail from the loss of the claim before `lost` reports it.
+    let is_replaced = error.kind() == ErrorKind::ClaimLost && served.is_err();
+    if (had_ended || is_replaced) && !is_last {
+        return ControlFlow::Continue(());
+    }
+    let has_left_by_itself = had_ended && error.kind() == ErrorKind::Closed;
+    ControlFlow::Break(if has_left_by_itself { served } else { served.and(Err(error.into())) })
+}
+
+/// Asks the service to stop, and waits for as long as it may go on.
+async fn let_finish(claim: &Claim, limit: Duration) {
+    info!(disk = claim.name(), "stopping the service");
+    claim.lifecycle().request_stop();
+    if claim.lifecycle().is_stop_heeded() {
+        sleep(limit).await;
+        warn!(disk = claim.name(), "the service has not finished within {limit:?}, so it is dropped");
+    }
+}
+
+fn log_event(disk: &str, event: StandbyEvent) {
+    match event {
+        StandbyEvent::Waiting { holder, replaceable } => {
+            let owner = holder.map_or(Owner::ALL, Owner);
+            if replaceable {
+                info!(disk, %owner, "standing by");
+            } else {
+                let reason = "it sends no heartbeats or belongs to another cluster";
+                warn!(disk, %owner, reason, "standing by, but this owner is not replaced if it fails");
+            }
+        }
+        StandbyEvent::TakingOver { owner } => {
+            info!(disk, owner = %Owner(owner), reason = "its heartbeats have stopped", "taking over");
         }
     }
 }

@@ -1,5 +1,9 @@
 //! The status of a claim or a standby, and the tasks that keep it up to date.
+//!
+//! The tasks run on the [`Background`] runtime. The claim's own runtime may be blocked, idle or gone, and that is
+//! just when its lease runs out.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Owner;
+use super::background::Background;
 use crate::block::BlockDevice as _;
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{Event, Failure, Lease, Phase};
@@ -25,7 +30,8 @@ const NAME_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
-    /// This node has all disks, and the lease of the previous owner has ended.
+    /// This node has all disks, and no other node can be acting as their owner: the lease of the previous owner
+    /// has ended, and this node's [lease](super::Claim::lease) has not. It can return after an outage.
     pub owned: bool,
     /// The node that had the disks when the target last answered, which may be this one.
     pub owner: Option<Owner>,
@@ -34,7 +40,7 @@ pub struct Status {
     pub owner_name: Option<String>,
     /// Requests wait until the target confirms the claim.
     pub paused: bool,
-    /// This node owns the disks, and its [lease](super::Claim::lease) has not run out.
+    /// This node's [lease](super::Claim::lease) is valid. That is the same as [`owned`](Self::owned).
     pub leased: bool,
     /// Every disk's target answers.
     pub reachable: bool,
@@ -65,16 +71,24 @@ struct State {
 }
 
 impl Tracker {
-    pub(super) fn start(disks: &[Claimed], own_name: IscsiName, status: watch::Sender<Status>) -> Self {
+    pub(super) fn start(
+        disks: &[Claimed],
+        own_name: IscsiName,
+        status: watch::Sender<Status>,
+    ) -> io::Result<Self> {
+        let background = Background::shared()?;
         let disks = disks.iter().map(Claimed::observer).collect();
         let lease = watch::Sender::new(Lease::None);
         let shared = Arc::new(Shared { disks, own_name, status, lease, state: Mutex::default() });
         let mut tasks = JoinSet::new();
         for disk in &shared.disks {
-            tasks.spawn(tasks::boxed(follow(shared.clone(), disk.clone(), disk.claim_events())));
+            tasks.spawn_on(
+                tasks::boxed(follow(shared.clone(), disk.clone(), disk.claim_events())),
+                &background,
+            );
         }
         shared.update(|_| {});
-        Self { shared, _tasks: tasks }
+        Ok(Self { shared, _tasks: tasks })
     }
 
     pub(super) fn status(&self) -> watch::Receiver<Status> {
@@ -120,14 +134,16 @@ impl Shared {
             .all(|claim| matches!(claim.phase, Phase::Owned | Phase::Verifying | Phase::Draining));
         let own = claims.first().and_then(|claim| claim.key).filter(|_| held);
         let owner = own.map(|key| (key, Some(self.own_name.to_string()))).or_else(|| state.other.clone());
-        let owned = held && self.disks.iter().all(|disk| disk.predecessor_end() <= Instant::now());
         let lease = self.disks.iter().map(|disk| *disk.lease().borrow()).min().unwrap_or(Lease::None);
+        let has_predecessor_ended = self.disks.iter().all(|disk| disk.predecessor_end() <= Instant::now());
+        // Without a lease, a node that the target no longer answers cannot know that it has been replaced.
+        let owned = held && has_predecessor_ended && lease.is_valid();
         let status = Status {
             owned,
             owner: owner.as_ref().map(|(key, _)| Owner(*key)),
             owner_name: owner.and_then(|(_, name)| name),
             paused: held && claims.iter().any(|claim| claim.phase == Phase::Verifying),
-            leased: owned && lease.is_valid(),
+            leased: owned,
             reachable: self.disks.iter().all(|disk| disk.lun().session().is_some()),
         };
         (status, lease)

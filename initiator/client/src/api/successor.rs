@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use super::disk::Backend;
+use super::error::require_runtime;
 use super::open_set::OpenSet;
 use super::{Claim, Disk, Error, Owner};
 use crate::cluster::claim::driver::{ClaimError, Succession};
@@ -51,6 +52,7 @@ impl Successor {
     /// Fails with [`ErrorKind::Busy`](super::ErrorKind::Busy) if the owner parks the disks or dies, or if any other
     /// node gets one of them. Whatever this node has read or received is then out of date, and must be discarded.
     pub async fn wait(mut self) -> Result<Claim, Error> {
+        require_runtime()?;
         let attempt = async {
             let followed = self.following.join_next().await.and_then(Result::ok);
             let epoch = followed.unwrap_or(Err(ClaimError::Gone))?;

@@ -17,7 +17,7 @@ use tokio::sync::{broadcast, mpsc, oneshot};
 use super::errno;
 use super::transmission::ConnectionError;
 use super::wire::client::{Export, Handshake, Step};
-use super::wire::{Command, REPLY_LEN, Request, command, read_simple_reply};
+use super::wire::{Command, REPLY_LEN, Request, command, read_simple_reply, transmission};
 use crate::block::{Answer, BlockDevice, Cause, Event, Geometry, Io, IoError, Outcome};
 use crate::iscsi::engine::close_and_drain;
 use crate::limits::{EVENTS_MAX, NBD_REQUESTS_MAX, NBD_TRANSFER_LEN_MAX};
@@ -61,6 +61,36 @@ impl Remote {
         if size < geometry.size {
             return Err(ConnectionError::Protocol("the server's device is smaller than expected"));
         }
+        Ok(Self::start(reader, writer, Geometry { size, ..geometry }))
+    }
+
+    /// Connects to the default export, with the geometry that the server reports. NBD has no identifier for a
+    /// disk, so the caller supplies `identity`.
+    pub(crate) async fn open<S>(stream: S, identity: String) -> std::io::Result<Self>
+    where
+        S: AsyncRead + AsyncWrite + Send + 'static,
+    {
+        let (mut reader, mut writer) = split(stream);
+        let export = negotiate(join(&mut reader, &mut writer)).await?;
+        let geometry = Geometry {
+            size: export.size,
+            block_len: export.min_block,
+            physical_block_len: export.preferred_block,
+            transfer_len_max: export.max_payload.into(),
+            read_only: export.flags & transmission::READ_ONLY != 0,
+            unmap: export.flags & transmission::SEND_TRIM != 0,
+            unmapped_reads_zero: false,
+            compare_and_write_len_max: 0,
+            volatile_cache: true,
+            identity,
+        };
+        Ok(Self::start(reader, writer, geometry))
+    }
+
+    fn start<S>(reader: ReadHalf<S>, writer: WriteHalf<S>, geometry: Geometry) -> Self
+    where
+        S: AsyncRead + AsyncWrite + Send + 'static,
+    {
         let (queue, mut submissions) = mpsc::channel(NBD_REQUESTS_MAX as usize);
         let table: Table = Arc::new(Mutex::new(Some(HashMap::new())));
         let replies = tasks::spawn(read_replies(reader, table.clone()));
@@ -70,7 +100,7 @@ impl Remote {
             drop(replies.await);
             close_and_drain(&mut submissions).await;
         });
-        Ok(Self { queue, geometry: Geometry { size, ..geometry }, events: broadcast::channel(EVENTS_MAX).0 })
+        Self { queue, geometry, events: broadcast::channel(EVENTS_MAX).0 }
     }
 }
 

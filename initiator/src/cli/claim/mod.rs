@@ -117,6 +117,7 @@ impl From<SetError> for Failure {
         match error {
             SetError::Claim(error) => error.into(),
             SetError::SameDisk(_) => Self::usage(error.to_string()),
+            SetError::Thread(_) => Self::local(error.to_string()),
         }
     }
 }

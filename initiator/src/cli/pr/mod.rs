@@ -244,7 +244,10 @@ impl Action {
 
 pub(super) async fn run(arguments: &Arguments) -> Result<(), Failure> {
     let common = arguments.action.common();
-    let (node, lun) = common.connection.open(&common.url).await?;
+    let (node, lun) = match arguments.action.command() {
+        Some(_) => common.connection.open_to_register(&common.url).await?,
+        None => common.connection.open(&common.url).await?,
+    };
     let json = common.connection.json;
     match (&arguments.action, arguments.action.command()) {
         (_, Some(command)) => {

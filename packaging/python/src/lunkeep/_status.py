@@ -19,7 +19,7 @@ class Status:
     """What a node knows about its disks."""
 
     is_owner: bool = False
-    """Whether this node owns all of them."""
+    """Whether this node owns all of them, and its lease is valid."""
     owner: str | None = None
     """The iSCSI name of the node that owns them, if it is known."""
     is_paused: bool = False
@@ -47,11 +47,19 @@ class Watcher:
 
     def __init__(self, path: str) -> None:
         self.pid = os.getpid()
-        self.status = Status()
+        self._reported = Status()
         self.has_ended = False
         self._has_heard = False
         self._changed = threading.Condition()
         threading.Thread(target=self._read, args=[path], name="lunkeep-status", daemon=True).start()
+
+    @property
+    def status(self) -> Status:
+        """The latest status. A claim that hangs cannot report that its lease has run out, so check that here."""
+        status = self._reported
+        if status.is_owner and status.lease == 0:
+            return dataclasses.replace(status, is_owner=False)
+        return status
 
     def _read(self, path: str) -> None:
         try:
@@ -71,7 +79,7 @@ class Watcher:
         with self._changed:
             if self.has_ended:
                 return
-            self.status = status
+            self._reported = status
             self.has_ended = has_ended
             self._has_heard = True
             self._changed.notify_all()

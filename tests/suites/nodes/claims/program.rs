@@ -229,7 +229,7 @@ fn lost_reservation_state_is_recoverable() {
     for mode in ["exclusive", "shared"] {
         served = lose_reservations(served);
         let refused = run_claim(&served, 2, &["--mode", mode, "--", "true"]);
-        assert!(refused.code() == Some(5) && refused.stderr.contains("`claim --force`"), "{refused}");
+        assert!(refused.code() == Some(5) && refused.stderr.contains("claim --force`"), "{refused}");
         let epoch = ["--mode", mode, "--force", "--", "sh", "-c", "echo $LUNKEEP_EPOCH"];
         let said = run_claim(&served, 2, &epoch).expect_success();
         assert!(mode == "shared" || said.trim() == "2", "the epoch did not advance to 2: {said}");

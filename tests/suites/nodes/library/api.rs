@@ -46,7 +46,7 @@ async fn disk_io_works_and_failures_have_expected_error_kinds() {
     assert_eq!(disk.read(512, 512).await.unwrap(), block(2));
     disk.write_zeroes(512, 512).await.unwrap();
     assert_eq!(disk.read(512, 512).await.unwrap(), block(0));
-    for offset in [1, SIZE] {
+    for offset in [SIZE - 1, SIZE] {
         let error = disk.write(offset, block(1)).await.unwrap_err();
         assert_eq!((error.kind(), error.is_outcome_unknown()), (ErrorKind::InvalidInput, false));
         assert_eq!(std::io::Error::from(error).kind(), std::io::ErrorKind::InvalidInput);

@@ -45,7 +45,7 @@ async fn status_follows_the_owner_the_pause_and_the_target() {
     assert!(second.lease().remaining() <= Duration::from_millis(1800));
 
     relays[1].cut();
-    reach(&mut status, |status| status.owned && status.paused && !status.reachable && !status.leased).await;
+    reach(&mut status, |status| !status.owned && status.paused && !status.reachable && !status.leased).await;
     assert!(!second.lease().is_valid());
     relays[1].heal();
     reach(&mut status, |status| status.owned && !status.paused && status.reachable && status.leased).await;
@@ -83,7 +83,7 @@ async fn run_holds_its_service_without_a_lease_and_stands_by_again_after_a_loss(
     let (first_epoch, dropped) = timeout(TIMEOUT, starts.recv()).await.unwrap().unwrap();
 
     relays[1].silence();
-    reach(&mut status, |status| status.owned && !status.leased).await;
+    reach(&mut status, |status| !status.owned && !status.leased).await;
     assert!(ticks_soon().await <= 1, "the service ran without a lease");
     relays[1].heal();
     timeout(TIMEOUT, async { while ticks_soon().await < 2 {} }).await.unwrap();
@@ -111,7 +111,7 @@ async fn run_survives_a_park_by_its_service_and_returns_its_error() {
         if claim.epoch() == 1 {
             claim.park().await?;
         }
-        claim.write(1, vec![0; 512]).await
+        claim.write(claim.size(), vec![0; 512]).await
     });
     assert_eq!(timeout(TIMEOUT, run).await.unwrap().unwrap_err().kind(), ErrorKind::InvalidInput);
     assert_eq!(pair.states(), ["parked"; 2]);

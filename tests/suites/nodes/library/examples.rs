@@ -3,7 +3,8 @@
 use lunkeep_tests::process::{self, Daemon, TIMEOUT};
 use rustix::process::Signal;
 
-use crate::library::{SIZE, claim_state, node_command, serve};
+use crate::library::pair::Pair;
+use crate::library::{PROGRAMS, SIZE, claim_state, node_command, serve};
 
 const FAILOVER: &str = include_str!("../../../../initiator/examples/failover.rs");
 
@@ -92,4 +93,66 @@ fn failover_example_matches_readme() {
     let (_header, program) = FAILOVER.split_once("\n\n").unwrap();
     let readme = include_str!("../../../../README.md");
     assert!(readme.contains(&format!("```rust\n{program}```\n")), "README.md differs from failover.rs");
+}
+
+#[test]
+fn redb_example_fails_over_and_keeps_its_entries() {
+    let served = serve();
+    let start = |node| {
+        Daemon::start(
+            node_command(&served, env!("CARGO_BIN_EXE_example-redb"), node).arg(served.target.url(0)),
+        )
+    };
+    let mut first = start(1);
+    first.wait_for_output(|lines| (lines.len() >= 3).then_some(()));
+    let mut second = start(2);
+    first.kill();
+    second.wait_for_output(|lines| lines.first().cloned());
+    second.signal(Signal::TERM);
+    assert!(second.wait(TIMEOUT).unwrap().success(), "{second}");
+    assert_eq!(claim_state(&served), "parked");
+
+    let (_, last_count) = *counts(&first).last().unwrap();
+    let (epoch, next_count) = counts(&second)[0];
+    // An owner can die after a commit but before printing it.
+    assert!(epoch == 2 && (1..=2).contains(&(next_count - last_count)), "{first}{second}");
+}
+
+#[test]
+fn redb_example_is_short_and_uses_no_tokio() {
+    let lines = include_str!("../../../../initiator/examples/redb.rs").lines().map(str::trim);
+    let code: Vec<_> = lines.filter(|line| !line.is_empty() && !line.starts_with("//")).collect();
+    assert!(code.len() <= 40, "{} lines", code.len());
+    assert!(!code.concat().contains("tokio"));
+}
+
+#[test]
+fn reservations_example_shows_what_a_preempted_port_sees() {
+    let served = serve();
+    let mut command = node_command(&served, env!("CARGO_BIN_EXE_example-reservations"), 1);
+    let output = process::run(command.arg(served.target.url(0)), TIMEOUT).expect_success();
+    assert!(
+        output.to_lowercase().contains("preempted") && output.ends_with("ReservationConflict\n"),
+        "{output}"
+    );
+    assert_eq!(claim_state(&served), "free");
+}
+
+#[test]
+fn service_example_gets_its_disks_from_the_program_that_runs_it() {
+    const SERVICE: &str = env!("CARGO_BIN_EXE_example-service");
+    let pair = Pair::start();
+    let [data, log] = pair.urls();
+    let claim = |arguments: &[&str]| {
+        let mut command = pair.command(PROGRAMS.initiator, 1);
+        command.args(["claim", &format!("data={data}"), &format!("the-log={log}"), "--", SERVICE]);
+        process::run(command.args(arguments), TIMEOUT)
+    };
+    assert_eq!(claim(&[]).expect_success(), "epoch 1 count 1\n");
+    assert_eq!(claim(&["data"]).expect_success(), "epoch 2 count 2\n");
+    assert_eq!(claim(&["the-log"]).expect_success(), "epoch 3 count 1\n");
+    assert!(claim(&["other"]).expect_failure().contains("the disks are data, the_log"));
+
+    let alone = process::run(pair.command(SERVICE, 1).env_remove("NBD_SOCKET"), TIMEOUT).expect_failure();
+    assert!(alone.contains("was given no disks"), "{alone}");
 }

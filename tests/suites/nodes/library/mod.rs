@@ -2,11 +2,16 @@
 
 mod api;
 mod availability;
+mod blocking;
 mod daemon;
 mod examples;
+mod file;
 mod handover;
+mod lifecycle;
 mod pair;
 mod power_cuts;
+mod raw;
+mod redb_store;
 mod replay;
 mod several;
 mod several_command;
@@ -15,6 +20,7 @@ mod takeovers;
 use std::process::Command;
 
 use lunkeep_initiator::Options;
+use lunkeep_target::{EmbeddedLun, EmbeddedTarget};
 use lunkeep_tests::process::{self, Outcome, TIMEOUT};
 use lunkeep_tests::programs;
 use lunkeep_tests::served::Served;
@@ -65,4 +71,24 @@ fn run_claim(served: &Served, node: u16, arguments: &[&str]) -> Outcome {
 fn claim_state(served: &Served) -> String {
     let status = run_claim(served, 99, &["--status", "--json"]).expect_success();
     serde_json::from_str::<serde_json::Value>(&status).unwrap()["state"].as_str().unwrap().to_owned()
+}
+
+/// A target in this process, and the state directories of its nodes.
+struct Lab {
+    target: EmbeddedTarget,
+    folder: Folder,
+}
+
+impl Lab {
+    fn start() -> Self {
+        Self::with(EmbeddedLun::memory(SIZE))
+    }
+
+    fn with(lun: EmbeddedLun) -> Self {
+        Self { target: EmbeddedTarget::builder().lun(lun).start().unwrap(), folder: Folder::new() }
+    }
+
+    fn node(&self, node: u16) -> Options {
+        Options::new(self.target.url()).state_dir(self.folder.file(&format!("node-{node}"))).node(node)
+    }
 }

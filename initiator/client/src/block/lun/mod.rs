@@ -287,6 +287,10 @@ impl Lun {
         self.shape(|shape| shape.force_unit_access)
     }
 
+    pub(crate) fn block_len(&self) -> u32 {
+        self.shape(|shape| shape.geometry.block_len)
+    }
+
     /// Maximum blocks per READ or WRITE.
     pub(crate) fn blocks_max(&self) -> u32 {
         self.shape(|shape| shape.blocks_max)

@@ -1,5 +1,6 @@
 //! Command failures that leave the session intact.
 
+use lunkeep_common::limits::CDB_LEN_MAX;
 use lunkeep_common::pdu::scsi_response::Residual;
 use lunkeep_common::scsi::asc::Asc;
 use lunkeep_common::scsi::cdb::FieldOverflow;
@@ -31,7 +32,7 @@ pub enum CommandError {
     /// The registrations exceed the command's maximum allocation length.
     #[error(
         "the LUN has more registrations than {operation} can report: {expected} bytes, limit {most}. Stop the nodes \
-         that use the LUN, then clear them with `pr register --key 1 --ignore` and `pr clear --key 1`"
+         that use the LUN, then register any key and clear the registrations with it"
     )]
     Registrations {
         /// The command.
@@ -66,6 +67,12 @@ pub enum CommandError {
         /// Bytes requested.
         len: u64,
     },
+    /// The caller's CDB is empty or too long.
+    #[error("a CDB has 1 to {CDB_LEN_MAX} bytes, not {len}")]
+    CdbLen {
+        /// Bytes given.
+        len: usize,
+    },
     /// The caller's data is not a whole number of blocks.
     #[error("{len} bytes are not a multiple of the block size of {block_len} bytes")]
     PartialBlock {
@@ -77,6 +84,15 @@ pub enum CommandError {
 }
 
 impl CommandError {
+    /// The sense data, if the device returned any.
+    #[must_use]
+    pub const fn sense(&self) -> Option<&Sense> {
+        match self {
+            Self::Status { sense, .. } => sense.as_ref(),
+            _ => None,
+        }
+    }
+
     /// The additional sense code, if this is a unit attention. The command was then not executed.
     #[must_use]
     pub fn unit_attention(&self) -> Option<Asc> {

@@ -10,11 +10,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::config::Config;
-use super::error::Error;
+use super::error::{Error, require_runtime};
 use crate::limits::NEXT_ADDRESS_AFTER;
 
 /// Connects to the first of the portal's addresses that responds. The login timeout covers all attempts.
 pub(super) async fn dial(config: &Config, portal: &TargetAddress) -> Result<TcpStream, Error> {
+    require_runtime()?;
     let limit = config.login_limit;
     let slow = |_| Error::Slow { portal: portal.clone(), what: "accept a connection", limit };
     timeout(limit, connect(config, portal)).await.map_err(slow)?

@@ -111,9 +111,25 @@ pub enum Error {
     /// The session rejected the request.
     #[error(transparent)]
     Submit(#[from] SubmitError),
+    /// The call was made outside a tokio runtime.
+    #[error("this call needs a tokio runtime; run it on one, or use `lunkeep_initiator::blocking`")]
+    NoRuntime,
+}
+
+pub(crate) fn require_runtime() -> Result<(), Error> {
+    tokio::runtime::Handle::try_current().map(drop).map_err(|_| Error::NoRuntime)
 }
 
 impl Error {
+    /// Why the command failed, if the device refused it or returned malformed data.
+    #[must_use]
+    pub const fn command(&self) -> Option<&CommandError> {
+        match self {
+            Self::Command { error, .. } => Some(error),
+            _ => None,
+        }
+    }
+
     /// Whether the target is unavailable for now, so that the same login may succeed later.
     #[doc(hidden)]
     pub const fn is_transient(&self) -> bool {
@@ -170,16 +186,16 @@ impl From<io::Error> for LostCause {
 fn advice(error: &InitiatorLoginError) -> &'static str {
     match error {
         InitiatorLoginError::Refused { status: LoginStatus::AuthenticationFailure } => {
-            "; check --chap-user and the secret"
+            "; check the CHAP user and the secret"
         }
         InitiatorLoginError::Refused { status: LoginStatus::AuthorizationFailure } => {
             "; allow this initiator name on the target"
         }
         InitiatorLoginError::Refused { status: LoginStatus::NotFound } => {
-            "; `lunkeep-initiator discover` lists the target names"
+            "; a discovery at this portal lists the target names"
         }
         InitiatorLoginError::TargetNotProved => {
-            "; check --target-user and the secret; if they are correct, the target may be an impostor"
+            "; check the target's CHAP user and secret; if they are correct, the target may be an impostor"
         }
         error if is_target_error(error) => "; try again later",
         _ => "",

@@ -16,9 +16,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::driver::{Message, Reply};
 use super::error::{Error, LostCause};
 use super::pending::Pending;
+use super::state::Slot;
 use crate::iscsi::commands::{
     CommandError, Completion, Inquiry, Operation, Read, ReadCapacity10, ReadCapacity16, ReportLuns, Request,
-    SynchronizeCache, TestUnitReady, VitalProductData, Write,
+    SynchronizeCache, TestUnitReady, Transfer, VitalProductData, Write,
 };
 use crate::iscsi::session::SubmitError;
 use crate::limits::UNIT_ATTENTIONS_MAX;
@@ -51,6 +52,8 @@ pub struct Session {
     next_id: Arc<AtomicU64>,
     end: watch::Receiver<Option<Error>>,
     info: Arc<SessionInfo>,
+    /// Keeps other sessions of this node from using the ISID.
+    _slot: Option<Arc<Slot>>,
 }
 
 impl Session {
@@ -60,7 +63,12 @@ impl Session {
         end: watch::Receiver<Option<Error>>,
         info: SessionInfo,
     ) -> Self {
-        Self { messages, abandoned, next_id: Arc::default(), end, info: Arc::new(info) }
+        Self { messages, abandoned, next_id: Arc::default(), end, info: Arc::new(info), _slot: None }
+    }
+
+    /// Keeps `slot` locked for as long as the session has a handle.
+    pub(crate) fn holding(self, slot: Option<Slot>) -> Self {
+        Self { _slot: slot.map(Arc::new), ..self }
     }
 
     /// The session's peer and negotiated parameters.
@@ -190,6 +198,15 @@ impl LunHandle {
         let request = operation.request().map_err(|error| self.command(error))?;
         let completion = self.session.execute(operation.name(), self.lun, request).await?;
         operation.finish(completion).map_err(|error| self.command(error))
+    }
+
+    /// Sends a CDB of any length, and returns the status, the sense data and the data, whatever the status is.
+    ///
+    /// # Errors
+    /// [`Error::Command`] if the CDB is empty or longer than 260 bytes. Otherwise as for [`Session::execute`].
+    pub async fn execute(&self, cdb: &[u8], transfer: Transfer) -> Result<Completion, Error> {
+        let request = Request::with_cdb(cdb, transfer).map_err(|error| self.command(error))?;
+        self.session.execute("the command", self.lun, request).await
     }
 
     /// Repeats TEST UNIT READY until no unit attention is left, and returns the unit attentions.

@@ -54,7 +54,13 @@ impl Initiator {
         let portal = session.info().portal.clone();
         session.logout().await?;
         match decode_listing(&answer) {
-            Ok(Listing { targets, unreadable }) => {
+            Ok(Listing { mut targets, unreadable }) => {
+                for target in &mut targets {
+                    // A target without addresses is reachable at the queried portal (RFC 7143 Appendix C).
+                    if target.addresses.is_empty() {
+                        target.addresses.push(portal.clone());
+                    }
+                }
                 for error in unreadable {
                     warn!(%portal, %error, "omitted from the list of targets");
                 }

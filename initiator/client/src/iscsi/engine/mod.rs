@@ -43,6 +43,7 @@ mod wire;
 pub(crate) use alarm::Alarm;
 pub use config::{CHAP_ALGORITHMS, Config, Identity, RETAIN_SECONDS, chap};
 pub use direct::Direct;
+pub(crate) use error::require_runtime;
 pub use error::{Error, LostCause};
 pub use handle::{LunHandle, Session, SessionInfo};
 pub use initiator::{Dialed, Initiator};

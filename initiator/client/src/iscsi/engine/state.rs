@@ -334,17 +334,36 @@ fn read(file: &Path) -> Result<Option<String>, StateError> {
     }
 }
 
+/// A new initiator name.
+fn random_name() -> Result<String, StateError> {
+    let mut random = [0; 6];
+    getrandom::fill(&mut random)?;
+    Ok(format!("{GENERATED_NAME_PREFIX}{}", data_encoding::HEXLOWER.encode(&random)))
+}
+
+/// An identity for a session of a node that cannot write to its state directory `path`. The name is that of the
+/// directory if it has one, and otherwise lasts as long as this process. The ISID is random, so that it needs no
+/// lock.
+pub(crate) fn temporary_identity(path: Option<&Path>) -> Result<Identity, StateError> {
+    static NAME: OnceLock<String> = OnceLock::new();
+    let name = match path.and_then(|path| StateFolder::find(path).ok().flatten()) {
+        Some(folder) => folder.name,
+        None => {
+            let new_name = random_name()?;
+            let name = NAME.get_or_init(|| new_name);
+            name.parse().map_err(|error| StateError::Name { path: PathBuf::new(), error })?
+        }
+    };
+    let mut isid = Isid([0x80; 6]);
+    getrandom::fill(&mut isid.0[1..])?;
+    Ok(Identity { name, isid })
+}
+
 /// Writes a new identity atomically, unless there is one already.
 fn create(folder: &Path, file: &Path) -> Result<(), StateError> {
-    let mut random = [0; 9];
-    getrandom::fill(&mut random)?;
-    let [a, b, c, rest @ ..] = random;
-    let node = data_encoding::HEXLOWER.encode(&rest);
-    let identity = IdentityFile {
-        version: VERSION,
-        initiator_name: format!("{GENERATED_NAME_PREFIX}{node}"),
-        isid_seed: [a, b, c],
-    };
+    let mut isid_seed = [0; 3];
+    getrandom::fill(&mut isid_seed)?;
+    let identity = IdentityFile { version: VERSION, initiator_name: random_name()?, isid_seed };
     let write = || -> io::Result<()> {
         let mut temporary = tempfile::NamedTempFile::new_in(folder)?;
         serde_json::to_writer_pretty(&mut temporary, &identity)?;

@@ -2,6 +2,7 @@
 //! commands while the window is open, then solicited data round-robin over the tasks.
 
 use lunkeep_common::name::Cid;
+use lunkeep_common::pdu::Ahs;
 use lunkeep_common::pdu::data_out::DataOut;
 use lunkeep_common::pdu::scsi_command::ScsiCommand;
 use lunkeep_common::pdu::{InitiatorHeader, InitiatorPdu, InitiatorTaskTag, Pdu};
@@ -93,13 +94,16 @@ impl FullFeature {
             exp_stat_sn,
             cdb: task.request.cdb,
         };
-        let data = task.data_out().slice(..immediate as usize);
+        let mut pdu = Pdu::with_data(header, task.data_out().slice(..immediate as usize));
+        if let Some(rest) = &task.request.extended_cdb {
+            pdu.ahs.push(Ahs::ExtendedCdb(rest.clone()));
+        }
         let link = self.link_mut(cid)?;
         link.forget(itt);
         if unsolicited {
             link.unsolicited = Some(itt);
         }
-        Some(Pdu::with_data(header, data).into())
+        Some(pdu.into())
     }
 
     fn next_data_out(&mut self, cid: Cid, itt: InitiatorTaskTag) -> Option<DataOutSent> {

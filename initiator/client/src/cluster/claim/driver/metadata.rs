@@ -22,7 +22,7 @@ const RECORD_POLLS_MAX: u32 = 20;
 const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const MOVED: &str = "other nodes share the LUN, but its last MiB has no claim metadata, so it may have been resized under them. Stop \
-                     them first; if the LUN was never resized, join once with `claim URL --mode shared --layout last-mib -- true`";
+                     them first; if the LUN was never resized, join once with `lunkeep-initiator claim URL --mode shared --layout last-mib -- true`";
 
 /// Where a claim's metadata is.
 #[derive(Clone, Copy, Debug, Default)]

@@ -12,7 +12,7 @@ use crate::iscsi::commands::{
 };
 
 const NO_ROOM: &str = "the target has no room for another registration. If the nodes that share the LUN are certainly \
-    dead, run `claim --force` with the state directory of a node that is still registered to clear all registrations";
+    dead, run `lunkeep-initiator claim --force` with the state directory of a node that is still registered to clear all registrations";
 
 /// LIO gives this error if it cannot write its file for APTPL (`core_scsi3_update_and_write_aptpl`). It has made the
 /// registration nevertheless, which the failed attempt removes. Without APTPL, a restart would lift the fence.

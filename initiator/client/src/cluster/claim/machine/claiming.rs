@@ -503,7 +503,7 @@ impl Machine {
         } else if view.keys.iter().copied().filter(shares).any(same_layout) {
             // The other nodes' keys conflict with each other, so neither layout would succeed.
             let reason = "the registered keys disagree about the LUN's layout; if this persists and no node \
-                uses the LUN, run `claim URL --force -- true`";
+                uses the LUN, run `lunkeep-initiator claim URL --force -- true`";
             self.withdraw(Failure::Command { reason: reason.into() });
         } else {
             self.withdraw(Failure::LostRace { now: None });

@@ -95,7 +95,7 @@ pub enum Failure {
     /// The LUN's last MiB cannot hold the claim record, because it contains other data or may belong to an
     /// on-disk format such as a file system.
     #[error(
-        "the LUN's last MiB cannot hold the claim's metadata: {by}. `claim URL --migrate` switches to a whole-disk claim"
+        "the LUN's last MiB cannot hold the claim's metadata: {by}. `lunkeep-initiator claim URL --migrate` switches to a whole-disk claim"
     )]
     Occupied {
         /// What occupies the space, phrased for an error message.
@@ -109,7 +109,7 @@ pub enum Failure {
     },
     /// The target reports PERSISTENT RESERVATION INFORMATION LOST.
     #[error(
-        "the target has lost its persistent reservations (PERSISTENT RESERVATION INFORMATION LOST). When no node uses the LUN any more, `claim --force` \
+        "the target has lost its persistent reservations (PERSISTENT RESERVATION INFORMATION LOST). When no node uses the LUN any more, `lunkeep-initiator claim --force` \
          takes it"
     )]
     InformationLost,

@@ -159,7 +159,7 @@ impl DiskLayout {
             }
             _ if holders.whole_disk => Ok(RecordSite::Outside { check_last_mib: !holders.of_cluster }),
             Self::WholeDisk if sharers => Err(
-                "other nodes share the LUN with the last-MiB layout; stop them, then run `claim URL --migrate`",
+                "other nodes share the LUN with the last-MiB layout; stop them, then run `lunkeep-initiator claim URL --migrate`",
             ),
             Self::Auto if sharers => Ok(RecordSite::LastMib(Basis::Sharers)),
             Self::Auto if holders.of_cluster => Ok(RecordSite::LastMib(Basis::OwnKeys)),

@@ -54,7 +54,7 @@ pub enum AcquireError {
     Ended,
     /// The LUN has no lock area.
     #[error(
-        "the LUN has no place for locks: the target has no metadata area and the last MiB is not free. Keep them on a separate LUN (`lock --lock-lun URL`)"
+        "the LUN has no place for locks: the target has no metadata area and the last MiB is not free. Keep them on a separate LUN (`lunkeep-initiator lock --lock-lun URL`)"
     )]
     NoRoom,
 }

@@ -130,12 +130,12 @@ pub struct Bucket {
 pub enum BucketError {
     /// The block holds other data.
     #[error(
-        "the lock area holds other data; stop all nodes, then run `claim URL --migrate` to keep locks outside the data"
+        "the lock area holds other data; stop all nodes, then run `lunkeep-initiator claim URL --migrate` to keep locks outside the data"
     )]
     Foreign,
     /// The block has the magic, but a wrong checksum or malformed entries.
     #[error(
-        "a block of the lock area has a wrong checksum; stop all nodes, then run `claim URL --migrate` to replace it"
+        "a block of the lock area has a wrong checksum; stop all nodes, then run `lunkeep-initiator claim URL --migrate` to replace it"
     )]
     Damaged,
 }
