@@ -60,6 +60,12 @@ fn invalid(part: &str, error: &serde_path_to_error::Error<impl Display>) -> ApiE
         // serde would quote a secret that is given as a number.
         reason = "expected a string".into();
     }
+    for bits in [8, 16, 32, 64] {
+        // serde names the Rust type, which means nothing to a client.
+        if let Some(start) = reason.strip_suffix(&format!("expected u{bits}")) {
+            reason = format!("{start}expected a whole number from 0 to {}", u64::MAX >> (64 - bits));
+        }
+    }
     let place = if path == "." { String::new() } else { format!("`{path}`: ") };
     ApiError::malformed(format!("the {part}: {place}{reason}"))
 }
@@ -91,6 +97,8 @@ mod tests {
             (lun(json!({"size": "1"})), "`luns[1].size`: invalid type: string (hidden)"),
             (lun(json!({"fixed": "true"})), "`luns[1].fixed`: invalid type"),
             (lun(json!({"number": 65536})), "`luns[1].number`: invalid value: integer `65536`"),
+            (lun(json!({"size": 1e30})), "expected a whole number from 0 to 18446744073709551615"),
+            (lun(json!({"number": -1})), "expected a whole number from 0 to 65535"),
             (lun(json!({"number": 1.5})), "`luns[1].number`: invalid type"),
         ] {
             let error = body::<AddTarget>(&request).err().unwrap().to_string();

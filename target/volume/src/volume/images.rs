@@ -4,9 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lunkeep_common::config::size;
 use lunkeep_common::disk_format::Doubt;
 use lunkeep_host::access::can_make_files_in;
 
+use self::system_words::in_plain_words;
 use super::formats;
 use super::host::environment;
 use super::rules::altered;
@@ -30,6 +32,7 @@ use crate::store::snapshots::refuse_deleted;
 mod cd;
 mod mistakes;
 mod qemu;
+pub(super) mod system_words;
 
 /// An open image. `F` is [`Format`] for one that a built-in driver reads.
 #[derive(Debug)]
@@ -73,7 +76,7 @@ pub enum ImageError {
 
 impl Explain for ImageError {
     fn explain(&self) -> Refusal {
-        match self {
+        let refusal = match self {
             Self::Missing { path } => {
                 Refusal::new(Code::ImageMissing, format_args!("image {} does not exist", path.display()))
                     .or(Remedy::option("to create it, give its size", "size"))
@@ -81,10 +84,24 @@ impl Explain for ImageError {
             Self::NoFolder { .. } => Refusal::new(Code::ImageMissing, self),
             Self::File(error) => error.explain(),
             Self::Open { path, source } => source.explain().about(path.display()),
+            Self::Create { path, source: CreateError::Option { format, option: "size", value, rule } } => {
+                let cause = format!("{format} cannot be created with size {}: {rule}", with_unit(value));
+                Refusal::new(Code::InvalidImage, cause)
+                    .about(format_args!("cannot create {}", path.display()))
+            }
             Self::NoFormat { .. } | Self::Create { .. } | Self::OtherBlockSize { .. } => {
                 Refusal::of(self, Code::InvalidImage)
             }
-        }
+        };
+        in_plain_words(refusal, self)
+    }
+}
+
+/// A refused number of `bytes` as people write it. An odd one stays exact, since that may be why it was refused.
+fn with_unit(bytes: &str) -> String {
+    match bytes.parse::<u64>() {
+        Ok(bytes) if bytes.is_multiple_of(1 << 20) => size::display(bytes),
+        _ => bytes.to_owned(),
     }
 }
 
@@ -562,14 +579,13 @@ fn exists(path: &Path) -> Result<bool, ImageError> {
 pub(crate) fn format_of_new(lun: &LunSpec) -> Result<Format, ImageError> {
     match (lun.format.or_else(|| DiskFormat::of_extension(&lun.path)), lun.path.extension()) {
         (Some(format), _) => format.known().filter(|it| *it != Format::Qcow2).ok_or_else(|| {
-            let path = lunkeep_common::text::shell(&lun.path.to_string_lossy());
-            let step = lun.create.as_ref().map(|new| {
-                format!(", or first run `qemu-img create -f {} {path} {}`", format.name(), new.size)
-            });
-            let reason = format!(
-                "Lunkeep does not create {format} images; use a .vhdx name{}",
-                step.unwrap_or_default()
-            );
+            let cause = format!("Lunkeep does not create {format} images");
+            let mut reason = Refusal::new(Code::Unsupported, cause).advise("use a .vhdx name");
+            if let Some(new) = &lun.create {
+                let path = lun.path.to_string_lossy();
+                let command = ["qemu-img", "create", "-f", format.name(), &path, &new.size.to_string()];
+                reason = reason.or(Remedy::command("create the image first", &command));
+            }
             HostFileError::Io { path: lun.path.clone(), source: io::Error::other(reason) }.into()
         }),
         (None, None) => Ok(Format::Vhdx),

@@ -9,6 +9,7 @@ use super::{LunError, MoveError, PrepareError, VolumeError};
 use crate::image::disk::is_out_of_space;
 use crate::refusal::{Code, Explain, Refusal, Remedy};
 use crate::store::StoreError;
+use crate::volume::images::system_words::in_plain_words;
 
 /// The refusal whose cause is `path` and then `what`.
 fn of_file(code: Code, path: &Path, what: &str) -> Refusal {
@@ -16,7 +17,8 @@ fn of_file(code: Code, path: &Path, what: &str) -> Refusal {
 }
 
 fn of_storage(error: &(dyn Error + 'static)) -> Refusal {
-    Refusal::new(if is_out_of_space(error) { Code::NoSpace } else { Code::Storage }, error)
+    let code = if is_out_of_space(error) { Code::NoSpace } else { Code::Storage };
+    in_plain_words(Refusal::new(code, error), error)
 }
 
 fn reopen_first() -> Remedy {
@@ -201,13 +203,15 @@ impl Explain for VolumeError {
             }
             Self::At { path, source } => match source.downcast_ref::<Self>() {
                 Some(error) => error.explain().about(path.display()),
-                None => Refusal::of(&**source, Code::Storage).about(path.display()),
+                None => {
+                    in_plain_words(Refusal::of(&**source, Code::Storage), &**source).about(path.display())
+                }
             },
             Self::Move(error) => error.explain(),
-            Self::File(error) => error.explain(),
-            Self::Open(error) => error.explain(),
+            Self::File(error) => in_plain_words(error.explain(), error),
+            Self::Open(error) => in_plain_words(error.explain(), &**error),
             Self::Lun(error) => error.explain(),
-            Self::Io(error) => Refusal::of(error, Code::Storage),
+            Self::Io(error) => in_plain_words(Refusal::of(error, Code::Storage), error),
 
             _ => self.code().map_or_else(|| of_storage(self), |code| Refusal::new(code, self)),
         }
