@@ -13,9 +13,10 @@ use crate::manager::inventory::{Inventory, Named};
 use crate::manager::model::Refusals;
 
 use crate::backend::file::ParentFolders;
-use crate::image::{BlockFile as _, Disk as _, DiskFormat};
-use crate::lun::health::Block;
+use crate::image::{BlockFile as _, Disk as _, DiskFormat, Format};
+use crate::lun::health::{Block, Finding};
 use crate::manager::snapshots::{LUNS_MAX, obstacle};
+use crate::refusal::{Code, Refusal, Remedy};
 use crate::settings::spec::LunAddress;
 use crate::store::Naa;
 use crate::store::snapshots::name_of;
@@ -102,5 +103,56 @@ impl<'a> Actions<'a> {
             0 => Some("it has no writable LUN".into()),
             count => (count > LUNS_MAX).then(|| format!("a snapshot covers at most {LUNS_MAX} LUNs")),
         })
+    }
+}
+
+/// Why a clone of `named` would be refused.
+pub(super) fn clone_refusal(named: &Named, finding: &Finding) -> Option<String> {
+    let format = named.lun.image().format;
+    if named.lun.is_rbd() {
+        return None;
+    }
+    if finding.displaced {
+        return Some(finding.reason.clone());
+    }
+    // A read-only image is the clone's parent as it is. A writable one needs a snapshot.
+    if named.lun.disk.geometry().read_only && format != DiskFormat::Nbd {
+        return None;
+    }
+    obstacle(named).map(|obstacle| format!("it {obstacle}"))
+}
+
+/// If the data of `named` exists only while the server has its image open: why, and how to rescue it.
+pub(super) fn only_copy(named: &Named, finding: &Finding) -> Option<Refusal> {
+    // Only a LUN's own image can be converted, and no inserted medium.
+    let is_own_image = named.lun.disk.medium_id() == 0;
+    if !finding.displaced || finding.block != Block::Writes || !is_own_image {
+        return None;
+    }
+    let cause = format!("{}, so its data exists only while the LUN is served", finding.reason);
+    Some(Refusal::new(Code::OnlyCopy, cause).or(Remedy::rescue(&named.lun.path)))
+}
+
+/// The largest disk that an image in `format` can hold, if the format has a limit.
+pub(super) fn size_max(format: Format) -> Option<u64> {
+    match format {
+        Format::Vhdx => Some(64 << 40),
+        Format::Vhd => Some(2040 << 30),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::image::CreateOptions;
+
+    #[test]
+    fn size_max_is_the_limit_of_the_format() {
+        for format in [Format::Vhdx, Format::Vhd] {
+            let largest = size_max(format).unwrap();
+            format.measure(&CreateOptions::dynamic(largest)).unwrap();
+            format.measure(&CreateOptions::dynamic(largest + 4096)).unwrap_err();
+        }
     }
 }

@@ -10,10 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::image::{BlockFile as _, Disk as _};
 use crate::lun::health::State;
+use crate::manager::inventory::Named;
 use crate::manager::locks::Job;
 use crate::manager::model::Nothing;
-use crate::manager::refusal::ApiError;
+use crate::manager::refusal::{ApiError, Reason};
 use crate::manager::state::Manager;
+use crate::manager::status::actions::{clone_refusal, only_copy, size_max};
 use crate::settings::part::by_name;
 use crate::store::snapshots::{Catalog, file_of, name_of};
 use crate::tasks;
@@ -73,6 +75,12 @@ pub(crate) struct ListedLun {
     pub(crate) golden: Option<PathBuf>,
     /// Progress of a running `ctl lun convert` or `detach`, from 0 to 1.
     pub(crate) progress: Option<f64>,
+    /// The largest size that the image's format allows, in bytes; null if no limit is known.
+    pub(crate) size_max: Option<u64>,
+    /// Why cloning the LUN would be refused; null if nothing is known against it.
+    pub(crate) clone_refusal: Option<String>,
+    /// Why the LUN is not served or, with the code `only-copy`, why its data must be rescued; otherwise null.
+    pub(crate) trouble: Option<Reason>,
 }
 
 /// An image from which served LUNs were cloned.
@@ -147,6 +155,9 @@ impl Manager {
             let is_protected = settings
                 .get(&at.target)
                 .is_some_and(|target| target.access.read_only_luns.contains(&at.number));
+            let named = Named { target: at.target.clone(), number: at.number, lun: lun.clone() };
+            let finding = health.finding();
+            let format = lun.image().format;
             let listed = ListedLun {
                 target: at.target.to_string(),
                 number: at.number,
@@ -157,6 +168,9 @@ impl Manager {
                 physical_block: lun.disk.chosen_physical_block(),
                 golden: others.into_iter().next(),
                 progress: self.locks.progress(&Job::Copy(lun.naa)).map(|progress| progress.fraction()),
+                size_max: format.builtin().and_then(size_max),
+                clone_refusal: clone_refusal(&named, &finding),
+                trouble: only_copy(&named, &finding).map(|refusal| refusal.for_lun(&named.name()).into()),
                 ..ListedLun::default()
             };
             luns.insert(at, listed);
@@ -185,6 +199,7 @@ impl Manager {
                 path: failed.path,
                 state: State::Failed.name().into(),
                 read_only: failed.read_only,
+                trouble: Some(failed.refusal.for_lun(&at.to_string()).into()),
                 ..ListedLun::default()
             };
             luns.extend(only.as_ref().is_none_or(|target| *target == at.target).then_some((at, listed)));
