@@ -25,13 +25,12 @@ class Denied extends Error {}
 class Silent extends Error {}
 // The server has answered with an error.
 class Refused extends Error {
-  constructor({ error, cause, overridden_by, remedies = [] }, status) {
+  constructor({ error, code, cause, overridden_by, remedies = [] }, status) {
     super(cause ?? error);
     this.status = status;
+    this.code = code;
     this.overriddenBy = overridden_by;
-    // A field is offered as a checkbox, and `size` is the only option that the page can set.
-    const isShown = ({ field, option }) => !field && (!option || option === "size");
-    this.advice = remedies.filter(isShown).map(remedy => remedy.text).join(", or ");
+    this.remedies = remedies;
   }
 }
 

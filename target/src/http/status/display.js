@@ -31,6 +31,11 @@ function disclosure(key, summary, lines) {
 // Replaces the children of `parent` in place, so that focus, selections and opened details survive a refresh.
 function fill(parent, children) {
   const wanted = children.filter(Boolean);
+  // These go first, because moving the others up past them would take the focus away.
+  const keys = new Set(wanted.map(fresh => fresh.dataset?.key));
+  for (const old of [...parent.children]) {
+    if (old.dataset.key && !keys.has(old.dataset.key)) old.remove();
+  }
   const keyed = new Map([...parent.children].map(old => [old.dataset.key, old]));
   wanted.forEach((fresh, n) => {
     const here = parent.childNodes[n] ?? null;
@@ -81,6 +86,7 @@ function clock(time) {
   return date.toDateString() === new Date().toDateString() ? text : `${day(date)} ${text}`;
 }
 
+const sentence = text => text.replace(/^[a-z]+\b(?![./:-])/, word => word[0].toUpperCase() + word.slice(1)).replace(/\.?$/, ".");
 const count = (n, noun) => `${n} ${noun}${n === 1 ? "" : "s"}`;
 const briefly = names => names.length > 5 ? `${names.slice(0, 4).join(", ")} and ${names.length - 4} more` : names.join(", ");
 const percent = part => `${Math.round(part * 100)} %`;

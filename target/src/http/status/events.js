@@ -39,6 +39,7 @@ function eventItem(event) {
   const detail = [
     event.text,
     event.subject && `on ${event.subject}`,
+    event.user && `changed by ${event.user}`,
     event.initiator && `by ${event.initiator}`,
     event.ownership && `holder now ${event.holder ?? "nobody"}`,
   ];

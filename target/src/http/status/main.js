@@ -31,13 +31,17 @@ function show() {
   at("main").hidden = false;
   at("sign-out").hidden = !token;
   at("about").textContent = `${version} · process ${pid} · ${portals.join("  ")}`;
+  const trail = trailOf(document.activeElement);
   const targets = selectTargets();
   if (at("stale").hidden) showProblems();
   showLanes(targets);
   showTargets(targets);
   showEvents(targets);
   showSessions(targets);
+  showSpace();
   showCharts();
+  restoreFocus(trail);
+  revealAwaited();
 }
 
 function showStale(error) {
@@ -71,13 +75,15 @@ async function pollStatus(signal) {
     // A gateway refuses to show reservations that it cannot confirm.
     getPart("registrations", "/v1/reservations", STATUS_LIMIT),
   ]);
+  // A restarted server may go on with the numbers of its events or start over, so its whole list replaces the old one.
   const isRestarted = status.started !== known.status?.started;
   const { events, last } = await get(`/v1/events?after=${isRestarted ? 0 : lastEvent}`, STATUS_LIMIT);
   if (signal.aborted) return;
   Object.assign(known, { status, sessions, reservations }, isRestarted && { events: [] });
   addEvents(events);
   lastEvent = last;
-  if (isRestarted || events.some(event => event.kind === "configuration")) refresh();
+  // The list of LUNs says what must be rescued, so it follows a change of health at once.
+  if (isRestarted || events.some(event => event.kind === "configuration" || event.kind === "health")) refresh();
   sample(status);
   showStale(null);
   answered = serverTime();
@@ -121,19 +127,6 @@ function start() {
   repeat(polls.signal, pollFiles, FILES_PAUSE);
 }
 
-// Opens the row of a LUN, wherever it is hidden.
-function reveal(lun) {
-  const target = lun.replace(/\/\d+$/, "");
-  const row = () => [...at("luns").querySelectorAll("[data-lun]")].find(own => own.dataset.lun === lun);
-  at("filter").value = "";
-  unfolded.set(target, true);
-  show();
-  if (!row()) unabridged.add("targets").add(`LUNs of ${target}`);
-  show();
-  row()?.scrollIntoView({ block: "center" });
-  row()?.setAttribute("open", "");
-}
-
 at("login").addEventListener("submit", event => {
   event.preventDefault();
   setToken(at("token").value.trim());
@@ -150,22 +143,35 @@ at("change").addEventListener("submit", event => {
 at("main").addEventListener("click", event => {
   const element = event.target.closest("button, a");
   if (!element) return;
-  const { control, list, fold, reveal: lun } = element.dataset;
+  const { control, list, fold, dismiss, reveal: lun } = element.dataset;
   event.preventDefault();
   if (lun) return reveal(lun);
   if (control) {
     failures.delete("change");
-    openDialog(element.dataset);
+    openDialog(element);
   }
   if (list && !unabridged.delete(list)) unabridged.add(list);
-  if (fold) unfolded.set(fold, element.getAttribute("aria-expanded") === "false");
+  if (dismiss) notices.delete(dismiss);
+  if (fold) folds().set(fold, element.getAttribute("aria-expanded") === "false");
   show();
 });
 at("filter").addEventListener("input", () => {
-  unfolded.clear();
+  unfoldedByFilter.clear();
   show();
 });
 at("cancel").addEventListener("click", () => at("dialog").close());
+at("stop").addEventListener("click", cancelConversion);
+at("fields").addEventListener("change", event => chosen.changed?.(chosen, event.target.name));
+at("remedies").addEventListener("click", event => {
+  const button = event.target.closest("[data-control]");
+  if (button) openDialog(button);
+});
+// The browser returns the focus to the button that opened the dialog, but the change may have removed that.
+at("dialog").addEventListener("close", () => {
+  if (at("dialog").open) return;
+  if (at("dialog").contains(document.activeElement)) document.activeElement.blur();
+  restoreFocus(openerTrail);
+});
 at("routine").addEventListener("change", show);
 // Browsers slow the timers of hidden pages.
 document.addEventListener("visibilitychange", refresh);

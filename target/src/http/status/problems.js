@@ -26,7 +26,8 @@ function showProblems() {
 function problemRow(problem) {
   const link = problem.lun && withData(make("a", "", lunTitle(problem.lun)), { reveal: problem.lun });
   if (link) link.href = "#luns";
-  const row = make("div", "row line", link, make("span", `name ${problemKind([problem])}`, problemText(problem)));
+  const text = make("span", `name ${problemKind([problem])}`, problemText(problem));
+  const row = make("div", "row line", link, text, problem.advice && make("span", "soft name", sentence(problem.advice)));
   return withData(row, { problem: problem.lun ?? "" });
 }
 

@@ -1,29 +1,26 @@
-// Chooses what is shown: the filter, folded targets, and the first items of long lists.
+// Chooses what is shown: the LUNs that the filter finds, folded targets, and the first items of long lists.
 
 // Items shown of a list until the user asks for all.
 const FIRST = 8;
 
 // The lists that are shown in full.
 const unabridged = new Set();
-// For each target that the user has folded or unfolded, whether it is open.
+// For each target that has been open or that the user has folded, whether it is open.
 const unfolded = new Map();
+// The same for the present filter only, so that a search leaves the page as it was.
+const unfoldedByFilter = new Map();
 
-// `LUN 1` is one word, which `LUN 10` does not contain.
-const searchable = text => text.toLowerCase().replace(/\blun\s+(\d+)\b/g, "lun#$1#");
-const filterWords = () => searchable(at("filter").value).split(/\s+/).filter(Boolean);
+const folds = () => filterWords().length ? unfoldedByFilter : unfolded;
 
-function matches(...texts) {
-  const all = searchable(texts.filter(Boolean).join(" "));
-  return filterWords().every(word => all.includes(word));
+// Whether a selected target shows its LUNs. Once it is open, only the user folds it.
+function isUnfolded({ target, problems }, isSmall) {
+  const opensItself = isSmall || problems.length > 0 || filterWords().length > 0;
+  if (opensItself && !folds().has(target.name)) folds().set(target.name, true);
+  return folds().get(target.name) ?? false;
 }
 
-const nodesOf = lun => lun.timeline?.flatMap(period => [period.node, period.relay]) ?? [];
-
-// Whether the filter names the node that uses a LUN now.
-function isHeld({ lun }) {
-  const { node, relay } = lun.timeline?.at(-1) ?? {};
-  return filterWords().some(word => [node, relay].some(name => name?.toLowerCase().includes(word)));
-}
+// A LUN that could not be opened has only its number, path and reason.
+const isServed = lun => lun.health !== undefined;
 
 // The snapshots of a selected target that one of its selected LUNs has.
 function selectSnapshots({ target, luns }) {
@@ -46,19 +43,22 @@ const urgentFirst = items => items.sort((one, other) => urgency(other.problems) 
 function selectTargets() {
   const problems = groupBy(allProblems(), problem => problem.lun);
   const sessions = groupBy(known.sessions.sessions, session => session.target);
-  const select = target => {
-    const entry = lun => {
-      const name = `${target.name}/${lun.number}`;
-      return { target, lun, name, problems: problems.get(name) ?? [] };
-    };
-    const hosts = lun => (sessions.get(target.name) ?? []).filter(own => own.luns.includes(lun.number)).map(own => own.node);
-    const all = [...target.luns, ...target.failed_luns].map(entry);
-    const luns = all.filter(({ lun, name }) => matches(name, `LUN ${lun.number}`, target.alias, lun.path, lun.summary, ...nodesOf(lun), ...hosts(lun)));
-    urgentFirst(luns).sort((one, other) => isHeld(other) - isHeld(one));
-    return { target, luns, total: all.length, hasHeld: luns.some(isHeld), problems: luns.flatMap(own => own.problems) };
-  };
-  const targets = known.status.targets.map(select);
-  const selected = targets.filter(({ target, luns }) => luns.length || matches(target.name, target.alias));
+  const reservations = new Map(known.reservations?.luns.map(own => [own.lun, own]));
+  function entryOf(target, lun) {
+    const name = `${target.name}/${lun.number}`;
+    const entry = { target, lun, name, problems: problems.get(name) ?? [] };
+    const hosts = (sessions.get(target.name) ?? []).filter(own => own.luns.includes(lun.number)).map(own => own.node);
+    return { ...entry, terms: termsOf(entry, hosts, reservations.get(name)) };
+  }
+  const entries = known.status.targets.flatMap(target => [...target.luns, ...target.failed_luns].map(lun => entryOf(target, lun)));
+  const found = groupBy(findLuns(entries), entry => entry.target);
+  const selected = [];
+  for (const target of known.status.targets) {
+    const luns = urgentFirst(found.get(target) ?? []).sort((one, other) => isHeld(other) - isHeld(one));
+    const total = target.luns.length + target.failed_luns.length;
+    const isWanted = total ? luns.length > 0 : matches(target.name, target.alias);
+    if (isWanted) selected.push({ target, luns, total, hasHeld: luns.some(isHeld), problems: luns.flatMap(own => own.problems) });
+  }
   return urgentFirst(selected).sort((one, other) => other.hasHeld - one.hasHeld);
 }
 
@@ -67,5 +67,5 @@ function abridge(key, items, noun) {
   if (items.length <= FIRST) return [items, null];
   const isFull = unabridged.has(key);
   const button = make("button", "more", isFull ? "Show fewer" : `Show all ${count(items.length, noun)}`);
-  return [isFull ? items : items.slice(0, FIRST), withData(button, { list: key })];
+  return [isFull ? items : items.slice(0, FIRST), withData(button, { key, list: key })];
 }

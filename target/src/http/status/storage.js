@@ -3,9 +3,13 @@
 const HEALTH = {
   ok: ["ok", "good"],
   low_space: ["low on space", "warn"],
+  out_of_space: ["out of space", "bad"],
   stalled: ["stalled", "bad"],
   failed: ["failed", "bad"],
 };
+
+// The key in `HEALTH`. Writes that fail for lack of space are no state of their own on the server.
+const stateOf = report => report?.state === "low_space" && report.out_of_space ? "out_of_space" : report?.state;
 
 function showTargets(targets) {
   const byName = (list, name) => new Map(list?.map(own => [name(own), own]));
@@ -15,7 +19,7 @@ function showTargets(targets) {
   };
   const isSmall = targets.length === 1 || targets.flatMap(own => own.luns).length <= FIRST;
   const [shown, more] = abridge("targets", targets, "target");
-  const blocks = shown.map(own => targetBlock(own, unfolded.get(own.target.name) ?? (isSmall || own.hasHeld || own.problems.length > 0), details));
+  const blocks = shown.map(own => targetBlock(own, isUnfolded(own, isSmall), details));
   const none = filterWords().length ? "Nothing matches the filter." : "No target is served.";
   fill(at("luns"), blocks.length ? [...blocks, more] : [make("p", "soft", none)]);
 }
@@ -46,7 +50,7 @@ function targetContent(target, luns, details) {
   const [snapshots, moreSnapshots] = abridge(`snapshots of ${target.name}`, tree, "snapshot");
   const subject = { target: target.name };
   return [
-    ...shown.map(own => own.lun.health === undefined ? unservedRow(own) : lunRow(own, details)),
+    ...shown.flatMap(own => [isServed(own.lun) ? lunRow(own, details) : unservedRow(own, details), noticeRow(own)]),
     moreLuns,
     ...snapshots,
     moreSnapshots,
@@ -56,9 +60,41 @@ function targetContent(target, luns, details) {
 
 const problemLines = problems => problems.map(own => make("div", `name ${problemKind([own])}`, problemText(own)));
 
-function unservedRow({ lun, name, problems }) {
-  const title = make("div", "line", make("b", "", `LUN ${lun.number}`), make("span", "name", fileName(lun.path)));
-  return withData(make("div", "row", title, ...problemLines(problems)), { key: name, lun: name });
+function unservedRow({ lun, name, problems }, details) {
+  const listed = details.space.get(name);
+  const title = make("div", "line", make("b", "", `LUN ${lun.number}`), make("span", "name", fileName(lun.path)), health({ state: "failed" }));
+  const advice = adviceText(listed?.trouble?.remedies ?? []) || "Put that right on the server and try again, or remove the LUN.";
+  const offers = controls(subjectOf(name, lun, listed), [["Try again", "reopen"], ["Remove", "remove"]]);
+  const row = make("div", "row", title, ...problemLines(problems), make("div", "soft name", advice), offers);
+  // A problem's link leads here.
+  row.tabIndex = -1;
+  return withData(row, { key: name, lun: name });
+}
+
+// What must be done before all else for a LUN whose image was deleted.
+function rescueOffer(subject) {
+  const button = control("Rescue data", "rescue", subject);
+  button?.classList.add("primary");
+  const text = make("span", "bad name", "Its data exists only while this server runs. Rescue it before the server stops.");
+  return withData(make("div", "line controls", text, button), { key: "rescue" });
+}
+
+function lunOffers(lun, listed, subject) {
+  const { grow, convert, rename, delete: erase } = lun.refusals;
+  const isCopying = typeof listed?.progress === "number";
+  const offers = [
+    isCopying && ["Cancel copying", "cancel-copy"],
+    // Ceph's images reconnect by themselves, and reopening a deleted image would discard its data.
+    lun.health?.state === "failed" && !lun.gateway && !subject.rescue && ["Reopen", "reopen"],
+    ["Grow", "grow", grow],
+    ["Clone", "clone", listed?.clone_refusal],
+    !subject.rescue && !isCopying && ["Convert", "convert", convert],
+    ["Rename", "rename", rename],
+    hasReservations(lun) && ["Clear reservation", "clear"],
+    ["Remove", "remove"],
+    ["Delete", "delete", erase],
+  ];
+  return offers.filter(Boolean);
 }
 
 function lunRow({ lun, name, problems }, details) {
@@ -76,7 +112,7 @@ function lunRow({ lun, name, problems }, details) {
     lun.counted.errors > 0 && count(lun.counted.errors, "I/O error"),
   ];
   const now = lun.timeline.at(-1);
-  const kind = now?.gone || now?.relay ? "warn" : now?.node ? "" : "soft";
+  const kind = now?.gone || now?.silent || now?.relay ? "warn" : now?.node ? "" : "soft";
   const holder = make("span", `name ${kind}`, lun.summary ?? (lun.reserved ? "reserved" : "not reserved"));
   const usage = make("div", "line",
     swatch(lun.used_by, now?.gone),
@@ -85,16 +121,16 @@ function lunRow({ lun, name, problems }, details) {
     withData(make("span", "soft end", activity(lun)), { activity: "" }));
   const summary = [title, usage, ...problemLines(problems.filter(own => own.text !== lun.summary))];
   const row = disclosure(name, summary, lunDetail(lun, space, details.reservations.get(name)));
-  const { grow, convert, rename, delete: erase } = lun.refusals;
-  const offers = [["Grow", "grow", grow], ["Convert", "convert", convert], ["Rename", "rename", rename], ["Remove", "remove"], ["Delete", "delete", erase]];
-  row.append(controls({ lun: name, path: lun.path, size: lun.size }, offers) ?? "");
+  const subject = subjectOf(name, lun, space);
+  if (subject.rescue) row.firstChild.after(rescueOffer(subject));
+  row.append(controls(subject, lunOffers(lun, space, subject)) ?? "");
   row.className = "row";
   return withData(row, { lun: name });
 }
 
 function health(report) {
   if (!report) return null;
-  const [label, kind] = HEALTH[report.state];
+  const [label, kind] = HEALTH[stateOf(report)];
   const text = label + (report.since ? ` since ${clock(report.since)}` : "");
   return withData(make("span", `state ${kind}`, text), { health: report.state });
 }
@@ -135,5 +171,5 @@ function snapshotRows(all, { target, name, created, state, progress, current, fi
     ["complete", "partial"].includes(state) && control("Revert", "revert", { target, name }));
   row.style.paddingLeft = `${Math.min(depth, 6)}rem`;
   const children = all.filter(child => child.parent === name).flatMap(child => snapshotRows(all, child, depth + 1, luns));
-  return [withData(row, { snapshot: `${depth}/${name}` }), ...children];
+  return [withData(row, { key: `snapshot ${name}`, snapshot: `${depth}/${name}` }), ...children];
 }

@@ -12,7 +12,7 @@ function showLanes(targets) {
   fill(at("more-lanes"), [more]);
   if (!shown.length) return fill(at("lanes"), []);
   const to = Math.max(answered, ...shown.map(({ lun }) => Date.parse(lun.timeline.at(-1).since)));
-  // Nothing is known of the time before the server started.
+  // Of the time before the server started, only the stored periods are known.
   const least = Math.min(10000, to - Date.parse(known.status.started));
   const from = Math.min(to - Math.max(least, 1), ...shown.map(({ lun }) => Date.parse(lun.timeline[0].since)));
   const position = time => (new Date(time) - from) / (to - from) * 100;
@@ -23,9 +23,11 @@ function showLanes(targets) {
   fill(at("lanes"), [...rows, timeAxis(from, to, position)]);
 }
 
-function holderCell({ since, node, relay, gone }, until, position) {
-  const text = gone ? `${relay ?? node}: gone` : relay ? `${node} through ${relay}` : node;
-  const classes = [gone && "gone", relay && "relayed", !until && "now"].filter(Boolean).join(" ");
+function holderCell({ since, node, relay, gone, silent }, until, position) {
+  let text = relay ? `${node} through ${relay}` : node;
+  if (silent) text += ": silent";
+  if (gone) text = `${relay ?? node}: gone`;
+  const classes = [(gone || silent) && "gone", relay && "relayed", !until && "now"].filter(Boolean).join(" ");
   const cell = withData(make("span", classes, text), { node });
   cell.style.left = `min(${position(since)}%, 100% - 3px)`;
   cell.style.right = `${until ? 100 - position(until) : 0}%`;
