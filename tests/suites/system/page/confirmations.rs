@@ -1,6 +1,6 @@
 //! A confirmation covers only what the user was shown.
 
-use super::controls::{CLOSED, confirm};
+use super::controls::{cancel, confirm};
 use super::*;
 
 const CHANGED: &str = "have changed";
@@ -10,11 +10,6 @@ fn open_dialog(browser: &mut Browser, number: u16, control: &str) {
     browser.wait(&format!("document.querySelector({}).open = true", json!(row)));
     browser.click(&format!("{row} [data-control={control}]"));
     browser.wait("!document.getElementById('confirm').disabled");
-}
-
-fn cancel(browser: &mut Browser) {
-    browser.click("#cancel");
-    browser.wait(CLOSED);
 }
 
 #[test]

@@ -21,6 +21,11 @@ pub(crate) fn confirm(browser: &mut Browser) {
     browser.wait(CLOSED);
 }
 
+pub(crate) fn cancel(browser: &mut Browser) {
+    browser.click("#cancel");
+    browser.wait(CLOSED);
+}
+
 #[test]
 #[ignore = "system tier"]
 pub(crate) fn administrator_adds_a_lun() {
@@ -202,8 +207,10 @@ fn page_offers_exactly_what_the_server_accepts() {
         let path = luns_path(&served, number);
         let renamed = path.with_file_name(format!("renamed-{}", path.file_name().unwrap().display()));
         let converted = served.folder.file(&format!("converted-{number}.raw"));
+        let clone = served.folder.file(&format!("clone-{number}.vhdx"));
         for (action, request) in [
             ("grow", json!({"lun": lun, "size": 8 << 20})),
+            ("clone", json!({"source": lun, "lun": {"path": clone}, "dry_run": true})),
             ("delete", json!({"lun": lun, "dry_run": true})),
             ("rename", json!({"lun": lun, "path": renamed})),
             ("convert", json!({"lun": lun, "path": converted, "leave_snapshots": true})),

@@ -78,7 +78,8 @@ pub(crate) fn dead_nodes_are_gone_and_keep_their_names_across_restarts() {
     let served = restart(served, Target::stop);
     browser.wait_for_text("#about", &format!("process {} ", served.target.document()["pid"]));
     assert!(browser.text(&row(1)).contains(GONE));
-    assert_eq!(lane(&mut browser, 1), ["alpha: gone"]);
+    let periods = lane(&mut browser, 1);
+    assert!(periods.contains(&"alpha".into()) && periods.last().unwrap() == "alpha: gone", "{periods:?}");
     served.target.stop();
 }
 

@@ -2,16 +2,24 @@
 //!
 //! With `LUNKEEP_PICTURES` set to a directory, the tests save their screenshots there.
 
-mod browser;
+mod additions;
+pub(crate) mod browser;
 mod cluster;
 mod confirmations;
 mod controls;
+mod conversions;
 mod failover;
+mod finding;
 mod firefox;
+mod history;
 mod large;
 mod outages;
 mod overview;
+mod proxy;
 mod random;
+mod reach;
+mod refusals;
+mod reservations;
 mod tokens;
 
 use std::cell::Cell;
@@ -123,6 +131,20 @@ fn lane(browser: &mut Browser, number: u16) -> Vec<String> {
 /// The selector of a LUN's row.
 fn row(number: u16) -> String {
     format!("[data-lun='{IQN}/{number}']")
+}
+
+/// Opens a LUN's row, and the dialog of one of its controls.
+fn choose(browser: &mut Browser, number: u16, control: &str) {
+    browser.wait(&format!("document.querySelector({}).open = true", json!(row(number))));
+    browser.click(&format!("{} [data-control={control}]", row(number)));
+}
+
+/// Waits until the element that matches `selector` has the focus, and is within the window.
+#[track_caller]
+fn wait_for_focus(browser: &mut Browser, selector: &str) {
+    let place = "document.activeElement.getBoundingClientRect()";
+    let is_focused = format!("document.activeElement.matches({})", json!(selector));
+    browser.wait(&format!("{is_focused} && {place}.bottom > 0 && {place}.top < innerHeight"));
 }
 
 /// Checks that the page fits the window's width, and saves a screenshot if that is asked for.

@@ -66,8 +66,8 @@ pub(crate) fn lane_belongs_to_the_disk_and_not_to_its_number() {
         browser.wait_for_text("#state", "server not responding");
     });
     browser.wait_for_text("#about", &format!("process {} ", served.target.document()["pid"]));
-    assert_eq!(browser.text("#events"), "");
-    assert_eq!(lane(&mut browser, 0), ["a: gone"]);
+    assert_eq!(browser.text("#events").matches("a is gone: it logged out").count(), 1);
+    assert_eq!(lane(&mut browser, 0), ["a", "a: gone"]);
     served.target.stop();
 }
 

@@ -11,6 +11,7 @@ mod numbers;
 mod offline;
 mod operation;
 mod outages;
+mod page;
 mod questions;
 mod resets;
 mod single_path;

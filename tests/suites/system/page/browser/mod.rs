@@ -130,15 +130,30 @@ impl Browser {
         self.value(&format!("[...document.querySelectorAll({})].map(own => own.{property})", json!(selector)))
     }
 
-    /// Sets the value of an input.
+    /// Sets the value of an input, as a user does who then leaves it.
     #[track_caller]
     pub(crate) fn set(&mut self, selector: &str, value: &str) {
-        let event = "new Event('input')";
-        self.value(&format!(
-            "Object.assign({}, {{ value: {} }}).dispatchEvent({event})",
-            element(selector),
-            json!(value)
-        ));
+        let input = element(selector);
+        self.value(&format!("{input}.value = {}", json!(value)));
+        for event in ["input", "change"] {
+            self.value(&format!("{input}.dispatchEvent(new Event('{event}', {{ bubbles: true }}))"));
+        }
+    }
+
+    /// Waits until an element can have the focus, gives it that, and presses Enter. Only for Chromium.
+    #[track_caller]
+    pub(crate) fn press_enter_on(&mut self, selector: &str) {
+        let own = element(selector);
+        self.wait(&format!("({own}.focus(), document.activeElement == {own})"));
+        for kind in ["keyDown", "keyUp"] {
+            let key = json!({"type": kind, "key": "Enter", "windowsVirtualKeyCode": 13, "text": "\r"});
+            self.call("Input.dispatchKeyEvent", key);
+        }
+    }
+
+    /// Lets this tab accept the certificate that a test has made. Only for Chromium.
+    pub(crate) fn accept_any_certificate(&mut self) {
+        self.call("Security.setIgnoreCertificateErrors", json!({"ignore": true}));
     }
 
     /// Waits until an element is visible and not covered, and clicks it.
