@@ -215,6 +215,8 @@ pub(super) fn run(context: &CtlContext, args: &AccessArgs) -> Result<(), Failure
     })
 }
 
+const NO_AUTHENTICATION: &str = "no authentication";
+
 fn accounts(users: &[Account], mutual: Option<&Account>) -> Option<String> {
     let names: Vec<_> = users.iter().map(|account| format!("{:?}", account.user)).collect();
     let mutual = mutual.map(|own| format!(", mutual as {:?}", own.user)).unwrap_or_default();
@@ -242,12 +244,23 @@ fn entry(entry: &Initiator) -> String {
 
 fn rules(rules: &AccessRules) -> String {
     let from = if rules.allow_from.is_empty() { "any address".into() } else { rules.allow_from.join(" ") };
-    let chap =
-        accounts(&rules.chap, rules.mutual_chap.as_ref()).unwrap_or_else(|| "no authentication".into());
-    let mut lines =
-        vec![format!("{}: logins from {from}; {chap}", rules.target.as_deref().unwrap_or("Discovery"))];
-    lines.extend(rules.initiators.iter().map(entry));
-    lines.extend(rules.target.as_ref().map(|_| format!("  Others: {}", rules.others)));
+    let mut heading = format!("{}: logins from {from}", rules.target.as_deref().unwrap_or("Discovery"));
+    // If only some entries ask for CHAP, no statement holds for the whole target, and each line makes its own.
+    let is_per_entry = rules.chap.is_empty() && rules.initiators.iter().any(|own| !own.chap.is_empty());
+    if !is_per_entry {
+        let chap = accounts(&rules.chap, rules.mutual_chap.as_ref());
+        heading = format!("{heading}; {}", chap.as_deref().unwrap_or(NO_AUTHENTICATION));
+    }
+    let open = if is_per_entry { format!("; {NO_AUTHENTICATION}") } else { String::new() };
+    let mut lines = vec![heading];
+    for initiator in &rules.initiators {
+        let open = if initiator.chap.is_empty() { open.as_str() } else { "" };
+        lines.push(format!("{}{open}", entry(initiator)));
+    }
+    if rules.target.is_some() {
+        let open = if rules.others == Others::Deny.name() { "" } else { open.as_str() };
+        lines.push(format!("  Others: {}{open}", rules.others));
+    }
     lines.extend(rules.one_port_per_name.then(|| "  All logins of a name are one port".into()));
     lines.join("\n")
 }
