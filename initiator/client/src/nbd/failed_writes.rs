@@ -3,6 +3,7 @@
 //! The client gets each error, but its user may not: the kernel discards a page whose write-back failed, and
 //! neither `close` nor `umount` reports that. Other clients repeat the write, as QEMU does once there is space.
 
+use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -18,6 +19,15 @@ const RANGES_MAX: usize = 4096;
 #[derive(Debug, thiserror::Error)]
 #[error("data is missing from the LUN because a write failed ({0}); correct that and write the data again")]
 pub struct FailedWrite(pub IoError);
+
+impl FailedWrite {
+    /// Whether `error` says only that writes were refused because the claim had ended, as after a takeover.
+    #[must_use]
+    pub fn is_lost_claim(error: &io::Error) -> bool {
+        let write = error.get_ref().and_then(|inner| inner.downcast_ref::<Self>());
+        write.is_some_and(|write| matches!(write.0.cause, Cause::ClaimLost(_)))
+    }
+}
 
 #[derive(Default)]
 pub(super) struct FailedWrites {
@@ -60,6 +70,10 @@ impl FailedWrites {
         }
         let mut failures = self.failures.lock();
         if failures.len() > RANGES_MAX {
+            return;
+        }
+        // The first failure is what gets reported. A lost claim must not replace one of the storage.
+        if !failures.is_empty() && error.is_some_and(|error| matches!(error.cause, Cause::ClaimLost(_))) {
             return;
         }
         if let Some(error) = error.filter(|_| failures.is_empty()) {
@@ -111,6 +125,18 @@ mod tests {
             writes.end(begin(&writes, offset, 10), None);
         }
         assert!(writes.first().is_none());
+    }
+
+    #[test]
+    fn lost_claim_does_not_hide_an_earlier_failure() {
+        let fenced = IoError { cause: Cause::ClaimLost("another node has taken it".into()), ..ERROR };
+        for earlier in [None, Some(&ERROR)] {
+            let writes = FailedWrites::default();
+            writes.end(begin(&writes, 0, 10), earlier);
+            writes.end(begin(&writes, 0, 10), Some(&fenced));
+            let reported = io::Error::other(FailedWrite(writes.first().unwrap()));
+            assert_eq!(FailedWrite::is_lost_claim(&reported), earlier.is_none());
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use lunkeep_tests::target::{Folder, Target};
 use rustix::process::Signal;
 
 use super::fixture::{HangingLog, NAMES, PROGRAMS, ThreeNodes, is_alive, now, online};
+use super::redirect::Client;
 
 fn signal(pid: u32, signal: Signal) {
     lunkeep_tests::process::send_signal(pid, signal).unwrap();
@@ -79,6 +80,20 @@ fn resource_group_fails_over_if_its_daemon_is_frozen() {
         trio.status("a").is_some_and(|status| status.quorate && online(&status).as_deref() == Some("b"))
     });
     assert!(is_alive(second.pid) && trio.starts().len() == 2, "{}", trio.diagnostics());
+}
+
+#[test]
+fn fenced_node_does_not_report_missing_data() {
+    let mut trio = ThreeNodes::start("");
+    let client = Client::new(&trio.starts()[0].socket);
+    let url = trio.target.url(0);
+    let state = trio.folder.name("other");
+    let takeover = ["claim", &url, "--state", &state, "--force", "--", "sleep", "600"];
+    let _other = Daemon::start(Command::new(PROGRAMS.initiator).args(takeover));
+    // A write that the fence refuses is what the node could mistake for missing data.
+    client.write_until_refused();
+    let released = trio.node("a").wait_for_log("released");
+    assert!(!released.contains("missing"), "{released}");
 }
 
 #[test]

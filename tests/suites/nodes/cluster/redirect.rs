@@ -70,6 +70,13 @@ impl Client {
         self.runtime.block_on(self.device.submit(write)).unwrap();
     }
 
+    /// Writes one block again and again, and returns when that fails.
+    pub(crate) fn write_until_refused(&self) {
+        let write = || Io::Write { offset: 0, data: vec![1; 512].into(), force_unit_access: false };
+        let writing = async { while self.device.submit(write()).await.is_ok() {} };
+        self.runtime.block_on(async { tokio::time::timeout(TIMEOUT, writing).await }).unwrap();
+    }
+
     /// Asserts that every block holds its last acknowledged tag.
     pub(crate) fn check(&self, expected: &Tags) {
         for (block, tag) in expected {

@@ -21,7 +21,7 @@ use crate::cluster::redirect::Route;
 use crate::cluster::redirect::driver::Redirected;
 use crate::limits::PARK_LIMIT;
 use crate::nbd::claimed::{self, ExportedDisk};
-use crate::nbd::{ExportError, Socket, SocketError};
+use crate::nbd::{ExportError, FailedWrite, Socket, SocketError};
 use crate::node_daemon::error::FileError;
 use crate::tasks;
 
@@ -183,7 +183,12 @@ impl Unit {
             if let Some(mut export) = export {
                 // Limit the wait, since the NBD clients are dead. Requests that do not complete in time end
                 // when the session closes.
-                if let Ok(Ok(Err(error))) = timeout(PARK_LIMIT, export.stop()).await {
+                let stopped = timeout(PARK_LIMIT, export.stop()).await;
+                // A fenced node's last writes are refused by design. The LUN is as after a power failure, and
+                // lacks nothing that a flush had confirmed.
+                if let Ok(Ok(Err(error))) = stopped
+                    && !FailedWrite::is_lost_claim(&error)
+                {
                     failed_write = Some(error.to_string());
                 }
             }
