@@ -6,7 +6,7 @@ use std::cmp::Ordering;
 use std::fmt;
 
 macro_rules! serial {
-    ($(#[$doc:meta])* $name:ident) => {
+    ($(#[$doc:meta])* $name:ident, $label:literal) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
         pub struct $name(pub u32);
@@ -50,6 +50,12 @@ macro_rules! serial {
             }
         }
 
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{} {:#x}", $label, self.0)
+            }
+        }
+
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 write!(f, concat!(stringify!($name), "({:#x})"), self.0)
@@ -60,19 +66,19 @@ macro_rules! serial {
 
 serial! {
     /// Command sequence number, one sequence per session (RFC 7143 §4.2.2.1).
-    CmdSn
+    CmdSn, "CmdSN"
 }
 serial! {
     /// Status sequence number, one sequence per connection (RFC 7143 §4.2.2.2).
-    StatSn
+    StatSn, "StatSN"
 }
 serial! {
     /// Data sequence number, one sequence per command direction or R2T (RFC 7143 §4.2.2.3).
-    DataSn
+    DataSn, "DataSN"
 }
 serial! {
     /// R2T sequence number, one sequence per command (RFC 7143 §4.2.2.3).
-    R2tSn
+    R2tSn, "R2TSN"
 }
 
 #[cfg(test)]

@@ -171,6 +171,20 @@ pub fn named(key: Key, claim: Option<ClaimKey>) -> String {
     }
 }
 
+/// Like [`named`], but begins with the iSCSI name of the initiator that has registered the key, if that is known.
+/// People know their hosts by name, so the node's number is only an addition.
+#[must_use]
+pub fn named_after(name: Option<&IscsiName>, key: Key, claim: Option<ClaimKey>) -> String {
+    let Some(name) = name else { return named(key, claim) };
+    match claim {
+        Some(ClaimKey { kind: KeyKind::Parked, node, epoch, .. }) => {
+            format!("parked by {name} (node {node}, after epoch {epoch}, key {key})")
+        }
+        Some(known) => format!("{name} ({known}, key {key})"),
+        None => format!("{name} (key {key})"),
+    }
+}
+
 impl fmt::Display for ClaimKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, epoch, .. } = self;

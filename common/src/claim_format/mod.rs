@@ -8,7 +8,7 @@ mod record;
 mod support;
 
 pub use announcement::Announcement;
-pub use key::{ClaimKey, KeyFlags, KeyKind, NodeId, named, who};
+pub use key::{ClaimKey, KeyFlags, KeyKind, NodeId, named, named_after, who};
 pub use layout::{Layout, LayoutError};
 pub use record::{ClaimRecord, RecordError};
 pub use support::ClaimSupport;

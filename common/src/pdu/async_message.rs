@@ -39,6 +39,20 @@ pub enum AsyncEvent {
     Vendor(u8),
 }
 
+impl std::fmt::Display for AsyncEvent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::ScsiEvent => f.write_str("SCSI event"),
+            Self::LogoutRequested => f.write_str("logout requested"),
+            Self::ConnectionDropped => f.write_str("connection dropped"),
+            Self::SessionDropped => f.write_str("session dropped"),
+            Self::NegotiationRequested => f.write_str("negotiation requested"),
+            Self::TasksTerminated => f.write_str("tasks terminated"),
+            Self::Vendor(code) => write!(f, "vendor-specific event {code:#04x}"),
+        }
+    }
+}
+
 /// Asynchronous Message header, opcode 32h.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AsyncMessage {

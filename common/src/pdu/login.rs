@@ -34,6 +34,16 @@ pub enum Stage {
     FullFeaturePhase = 3,
 }
 
+impl std::fmt::Display for Stage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::SecurityNegotiation => "security negotiation",
+            Self::OperationalNegotiation => "operational negotiation",
+            Self::FullFeaturePhase => "full feature phase",
+        })
+    }
+}
+
 /// Login status, class in the high byte and detail in the low one (RFC 7143 §11.13.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]

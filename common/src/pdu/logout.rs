@@ -45,6 +45,17 @@ pub enum LogoutResult {
     CleanupFailed = 3,
 }
 
+impl std::fmt::Display for LogoutResult {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Closed => "closed",
+            Self::CidNotFound => "no such connection",
+            Self::RecoveryNotSupported => "connection recovery not supported",
+            Self::CleanupFailed => "cleanup failed",
+        })
+    }
+}
+
 /// Logout Request header, opcode 06h.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogoutRequest {

@@ -44,6 +44,24 @@ pub enum RejectReason {
     WaitingForLogout = 0x0c,
 }
 
+impl std::fmt::Display for RejectReason {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::DataDigestError => "wrong data digest",
+            Self::SnackReject => "SNACK rejected",
+            Self::ProtocolError => "protocol error",
+            Self::CommandNotSupported => "command not supported",
+            Self::ImmediateCommandReject => "too many immediate commands",
+            Self::TaskInProgress => "task in progress",
+            Self::InvalidDataAck => "invalid data acknowledgement",
+            Self::InvalidPduField => "invalid PDU field",
+            Self::LongOperationReject => "out of resources for a long operation",
+            Self::NegotiationReset => "negotiation reset",
+            Self::WaitingForLogout => "waiting for logout",
+        })
+    }
+}
+
 /// Reject header, opcode 3Fh.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reject {

@@ -48,6 +48,16 @@ pub enum Residual {
     Underflow(u32),
 }
 
+impl std::fmt::Display for Residual {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::None => f.write_str("no residual"),
+            Self::Overflow(bytes) => write!(f, "overflow of {bytes} bytes"),
+            Self::Underflow(bytes) => write!(f, "underflow of {bytes} bytes"),
+        }
+    }
+}
+
 /// SCSI Response header, opcode 21h.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScsiResponse {

@@ -64,6 +64,21 @@ pub enum TaskManagementResult {
     Rejected = 255,
 }
 
+impl std::fmt::Display for TaskManagementResult {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::FunctionComplete => "function complete",
+            Self::TaskDoesNotExist => "task does not exist",
+            Self::LunDoesNotExist => "LUN does not exist",
+            Self::TaskStillAllegiant => "task still allegiant",
+            Self::ReassignmentNotSupported => "reassignment not supported",
+            Self::NotSupported => "function not supported",
+            Self::AuthorizationFailed => "authorization failed",
+            Self::Rejected => "function rejected",
+        })
+    }
+}
+
 /// Task Management Function Request header, opcode 02h.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskManagementRequest {

@@ -22,6 +22,22 @@ pub enum Status {
     TaskAborted = 0x40,
 }
 
+/// The standard's name.
+impl std::fmt::Display for Status {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Good => "GOOD",
+            Self::CheckCondition => "CHECK CONDITION",
+            Self::ConditionMet => "CONDITION MET",
+            Self::Busy => "BUSY",
+            Self::ReservationConflict => "RESERVATION CONFLICT",
+            Self::TaskSetFull => "TASK SET FULL",
+            Self::AcaActive => "ACA ACTIVE",
+            Self::TaskAborted => "TASK ABORTED",
+        })
+    }
+}
+
 impl Status {
     /// Decodes a status byte. `None` for a value that SAM-5 does not define.
     #[must_use]

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::case::Stop;
 use super::lab::{Portal, Settings};
-use super::{wire, words};
+use super::wire;
 use crate::iscsi::commands::{Completion, Request, Transfer};
 use crate::iscsi::engine::{Config, Error, Identity, Initiator, LostCause, Session};
 
@@ -75,7 +75,7 @@ impl fmt::Display for Answer {
             Self::Good(_) => f.write_str("GOOD"),
             Self::Conflict => f.write_str("RESERVATION CONFLICT"),
             Self::Check(key, asc) => write!(f, "CHECK CONDITION {:02x}/{asc:?}", *key as u8),
-            Self::Status(status) => f.write_str(&words::spaced(status)),
+            Self::Status(status) => write!(f, "{status}"),
             Self::None(text) | Self::Lost(text) => f.write_str(text),
         }
     }

@@ -178,7 +178,8 @@ pub(super) fn full_status(data: &[u8]) -> Result<Vec<Registration>, String> {
         let id = rest.get(24..end).ok_or_else(cut)?;
         let flags = at(12, 1)?;
         if at(8, 4)? != 0 || flags & 0xfc != 0 || at(14, 4)? != 0 {
-            return Err(format!("reserved bytes of a descriptor are not zero: {:02x?}", rest.get(..24)));
+            let header = rest.get(..24).unwrap_or_default();
+            return Err(format!("reserved bytes of a descriptor are not zero: {header:02x?}"));
         }
         let scope_type = u8::try_from(at(13, 1)?).unwrap_or_default();
         all.push(Registration {

@@ -68,7 +68,7 @@ pub enum InitiatorLoginError {
         field: &'static str,
     },
     /// StatSN is not one more than in the previous response.
-    #[error("the target's login response has {found:?}, expected {expected:?} (RFC 7143 11.13.4)")]
+    #[error("the target's login response has {found}, expected {expected} (RFC 7143 11.13.4)")]
     StatSn {
         /// The expected StatSN.
         expected: StatSn,
@@ -76,13 +76,13 @@ pub enum InitiatorLoginError {
         found: StatSn,
     },
     /// CSG is not the stage of the request.
-    #[error("the target's login response has CSG {current:?}, which is not the stage of the request")]
+    #[error("the target's login response is in the {current}, which is not the stage of the request")]
     WrongStage {
         /// CSG.
         current: Stage,
     },
     /// The target made a stage transition that was not requested.
-    #[error("the target made an unrequested transition from {current:?} to {next:?}")]
+    #[error("the target made an unrequested transition from {current} to {next}")]
     BadTransit {
         /// CSG.
         current: Stage,

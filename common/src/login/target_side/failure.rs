@@ -78,13 +78,13 @@ pub enum TargetLoginError {
         field: &'static str,
     },
     /// CSG is not the stage of the connection.
-    #[error("a login request has CSG {current:?}, which is not the stage of the connection")]
+    #[error("a login request is in the {current}, which is not the stage of the connection")]
     WrongStage {
         /// CSG.
         current: Stage,
     },
     /// NSG is not after CSG.
-    #[error("a login request asks to go from {current:?} to {next:?} (RFC 7143 11.12.3)")]
+    #[error("a login request asks to go from {current} to {next} (RFC 7143 11.12.3)")]
     BadTransit {
         /// CSG.
         current: Stage,

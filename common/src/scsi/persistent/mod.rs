@@ -61,6 +61,19 @@ pub enum ReservationType {
     ExclusiveAccessAllRegistrants = 8,
 }
 
+impl fmt::Display for ReservationType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::WriteExclusive => "write exclusive",
+            Self::ExclusiveAccess => "exclusive access",
+            Self::WriteExclusiveRegistrantsOnly => "write exclusive, registrants only",
+            Self::ExclusiveAccessRegistrantsOnly => "exclusive access, registrants only",
+            Self::WriteExclusiveAllRegistrants => "write exclusive, all registrants",
+            Self::ExclusiveAccessAllRegistrants => "exclusive access, all registrants",
+        })
+    }
+}
+
 impl ReservationType {
     /// All types, in numeric order.
     pub const ALL: [Self; 6] = [

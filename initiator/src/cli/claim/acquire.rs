@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::super::failure::{Exit, Failure};
 use super::Arguments;
 use super::handover::{self, Start};
-use super::report::Reporter;
+use super::report::{Registrant, Reporter};
 use crate::api::open_set::OpenSet;
 use crate::cluster::claim::driver::{ClaimError, Claimed, Turn};
-use crate::cluster::claim::{self, ClaimKey, EvictionProof, Evidence, Holder, KeyKind, View, named};
+use crate::cluster::claim::{self, ClaimKey, EvictionProof, Evidence, Holder, KeyKind};
 
 /// The pause between attempts to claim a LUN that is in use.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -53,7 +53,9 @@ pub(super) async fn acquire(
     };
     if arguments.standby {
         return Ok(set
-            .stand_by(arguments.standby_timeout(), |index, event| about(index).standby(event))
+            .stand_by(arguments.standby_timeout(), |index, event| {
+                about(index).standby(&set.disks()[index], event)
+            })
             .await?);
     }
     let until = arguments.wait.map(|seconds| Instant::now() + Duration::from_secs(seconds.into()));
@@ -126,7 +128,8 @@ async fn acquire_one(
         }
         if !std::mem::replace(&mut waits, true) {
             let view = lun.look().await.ok();
-            reporter.waiting(holder, holder.and_then(|key| claim_of(view.as_ref(), key)));
+            let holder = holder.map(|key| Registrant::of(key, lun, view.as_ref()));
+            reporter.waiting(holder.as_ref());
         }
         sleep(PAUSE).await;
     }
@@ -142,7 +145,8 @@ pub(super) fn unanswered(why: &str) -> Failure {
 /// Builds the error for a LUN that is in use. The message names the holder and suggests what to do.
 async fn held(lun: &Claimed, holder: Option<Key>, releases: bool) -> Failure {
     let view = lun.look().await.ok();
-    let claim = |key| claim_of(view.as_ref(), key);
+    let registrant = |key| Registrant::of(key, lun, view.as_ref());
+    let claim = |key| registrant(key).claim;
     let keys = view.iter().flat_map(|view| &view.keys).copied();
     let users: Vec<Key> = keys.filter(|&key| !is_parked(claim(key))).collect();
     let message = match holder {
@@ -159,11 +163,11 @@ async fn held(lun: &Claimed, holder: Option<Key>, releases: bool) -> Failure {
             } else {
                 advice(key, claim(key))
             };
-            format!("{state} {}. {advice}", named(key, claim(key)))
+            format!("{state} {}. {advice}", registrant(key))
         }
         None if users.is_empty() => "another node claimed the LUN first; try again, or use --wait".into(),
         None => {
-            let mut nodes: Vec<String> = users.into_iter().map(|key| named(key, claim(key))).collect();
+            let mut nodes: Vec<String> = users.into_iter().map(|key| registrant(key).to_string()).collect();
             if let Some(more) = nodes.len().checked_sub(NAMED_MAX).filter(|more| *more > 0) {
                 nodes.truncate(NAMED_MAX);
                 nodes.push(format!("{more} more (--status lists them)"));
@@ -177,10 +181,6 @@ async fn held(lun: &Claimed, holder: Option<Key>, releases: bool) -> Failure {
     Failure { exit: Exit::Conflict, message }
 }
 
-fn claim_of(view: Option<&View>, key: Key) -> Option<ClaimKey> {
-    view.map_or_else(|| ClaimKey::of(key), |view| view.claim(key))
-}
-
 pub(super) fn is_parked(claim: Option<ClaimKey>) -> bool {
     claim.is_some_and(|known| known.kind == KeyKind::Parked)
 }
@@ -192,17 +192,13 @@ pub(super) fn advice(key: Key, holder: Option<ClaimKey>) -> String {
             "--cluster {cluster:x} claims it as a node of that cluster, and --force for another one. `claim URL --release --cluster {cluster:x}` \
              frees it for ordinary use"
         ),
-        Some(ClaimKey { kind: KeyKind::Handed, node, .. }) => {
-            format!(
-                "Node {node} is about to claim it; if that node is dead, --standby or --force takes the LUN"
-            )
+        Some(ClaimKey { kind: KeyKind::Handed, .. }) => {
+            "That node is about to claim it; if it is dead, --standby or --force takes the LUN".into()
         }
         Some(ClaimKey { cluster, .. }) if KeyFlags::of(key).heartbeat => format!(
             "--wait waits for it, --standby with --cluster {cluster:x} also takes over if it dies, and --force fences it now"
         ),
-        Some(ClaimKey { node, .. }) => {
-            format!("--wait waits for it; if node {node} is certainly dead, --force fences it")
-        }
+        Some(_) => "--wait waits for it; if that node is certainly dead, --force fences it".into(),
         None => {
             "The key belongs to other software: `pr status` shows its initiator, and --force fences it".into()
         }

@@ -16,13 +16,13 @@ use super::super::place::exit_code;
 use super::super::signals::Signals;
 use super::exports::{Exports, Fault};
 use super::handover::{self, Start};
-use super::report::Reporter;
+use super::report::{Registrant, Reporter};
 use super::withdrawal::withdraw;
 use super::{Arguments, ENDING, supervision};
 use crate::api::open_set::OpenSet;
 use crate::block::{BlockDevice as _, Cause, Event as DeviceEvent, Io, IoError};
 use crate::cluster::claim::driver::{Claimed, Successors};
-use crate::cluster::claim::{Event, NodeId, Phase};
+use crate::cluster::claim::{Event, Loss, NodeId, Phase};
 
 /// The handover that a successor still waits for when COMMAND starts (`--early`).
 type Claiming<'a> = Pin<Box<dyn Future<Output = Result<u32, Failure>> + Send + 'a>>;
@@ -434,7 +434,7 @@ async fn loss(
                 Ok(Event::Suspended) => suspension(true),
                 Ok(Event::Resumed | Event::Owned { .. }) => suspension(false),
                 // A standby may have lost the LUN and taken it again before COMMAND started.
-                Ok(Event::Lost(loss)) if lun.status().borrow().phase != Phase::Owned => return loss.to_string(),
+                Ok(Event::Lost(loss)) if lun.status().borrow().phase != Phase::Owned => return explain(lun, loss),
                 Err(RecvError::Closed) => return "the LUN is no longer reachable".into(),
                 Ok(_) | Err(RecvError::Lagged(_)) => {}
             },
@@ -446,6 +446,16 @@ async fn loss(
                 return format!("it could not be confirmed for {seconds} s, and another node may own the LUN");
             }
         }
+    }
+}
+
+/// Says why the claim was lost, with the name of the node that has taken the LUN.
+fn explain(lun: &Claimed, loss: Loss) -> String {
+    match loss {
+        Loss::Preempted { by: Some(key) } => {
+            format!("{}: {}", Loss::Preempted { by: None }, Registrant::of(key, lun, None))
+        }
+        _ => loss.to_string(),
     }
 }
 

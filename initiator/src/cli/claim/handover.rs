@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use super::super::failure::{Exit, Failure};
 use super::Arguments;
-use super::report::Reporter;
+use super::report::{Registrant, Reporter};
 use crate::api::open_set::OpenSet;
 use crate::block::BlockDevice as _;
 use crate::cluster::claim::driver::{ClaimError, Succession};
@@ -35,7 +35,7 @@ pub(super) async fn begin(set: &OpenSet, reporter: &Reporter) -> Result<Option<S
                        the owner, or use --mode open-reads on all nodes";
         return Err(Failure { exit: Exit::Conflict, message: message.into() });
     }
-    reporter.expecting(succession.owner());
+    reporter.expecting(&Registrant::of(succession.owner(), set.first(), None));
     Ok(Some(Start::Successor(succession)))
 }
 

@@ -1,14 +1,17 @@
 //! Reports the progress of `claim`: notes on standard error, or one JSON event per line on standard output.
 
-use lunkeep_common::claim_format::{Announcement, KeyFlags};
+use std::fmt;
+
+use lunkeep_common::claim_format::{Announcement, KeyFlags, named_after};
+use lunkeep_common::name::IscsiName;
 use lunkeep_common::scsi::persistent::Key;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::super::failure::Failure;
 use super::super::output;
-use crate::cluster::claim::driver::{StandbyEvent, Status};
-use crate::cluster::claim::{ClaimKey, KeyKind, NodeId, named};
+use crate::cluster::claim::driver::{Claimed, StandbyEvent, Status};
+use crate::cluster::claim::{ClaimKey, KeyKind, NodeId, View};
 
 #[derive(Clone)]
 pub(super) struct Reporter {
@@ -38,17 +41,38 @@ impl Access {
     }
 }
 
-/// A reservation key and its decoded fields as JSON.
-pub(super) fn key(key: Key, claim: Option<ClaimKey>) -> Value {
-    let text = key.to_string();
-    match claim {
-        Some(known) => json!({
-            "key": text,
-            "node": known.node.number(),
-            "kind": kind(known),
-            "epoch": known.epoch,
-        }),
-        None => json!({ "key": text }),
+/// Whoever has registered a reservation key.
+pub(super) struct Registrant {
+    pub(super) key: Key,
+    /// The decoded key, unless it belongs to other software.
+    pub(super) claim: Option<ClaimKey>,
+    pub(super) name: Option<IscsiName>,
+}
+
+impl Registrant {
+    /// `view` tells the keys of other software from those of claims. Without it, the key alone decides.
+    pub(super) fn of(key: Key, lun: &Claimed, view: Option<&View>) -> Self {
+        let claim = view.map_or_else(|| ClaimKey::of(key), |view| view.claim(key));
+        Self { key, claim, name: lun.name_of(key) }
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let mut fields = json!({ "key": self.key.to_string() });
+        if let Some(name) = &self.name {
+            fields["name"] = name.to_string().into();
+        }
+        if let Some(claim) = self.claim {
+            fields["node"] = claim.node.number().into();
+            fields["kind"] = kind(claim).into();
+            fields["epoch"] = claim.epoch.into();
+        }
+        fields
+    }
+}
+
+impl fmt::Display for Registrant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&named_after(self.name.as_ref(), self.key, self.claim))
     }
 }
 
@@ -57,8 +81,8 @@ pub(super) fn layout(key: Key) -> &'static str {
     if KeyFlags::of(key).whole_disk { "whole-disk" } else { "last-mib" }
 }
 
-fn holder_name(holder: Option<Key>, claim: Option<ClaimKey>) -> String {
-    holder.map_or_else(|| "the nodes that share the LUN".to_owned(), |key| named(key, claim))
+fn holder_name(holder: Option<&Registrant>) -> String {
+    holder.map_or_else(|| "the nodes that share the LUN".to_owned(), ToString::to_string)
 }
 
 const fn kind(key: ClaimKey) -> &'static str {
@@ -102,18 +126,18 @@ impl Reporter {
         }
     }
 
-    pub(super) fn waiting(&self, holder: Option<Key>, claim: Option<ClaimKey>) {
+    pub(super) fn waiting(&self, holder: Option<&Registrant>) {
         self.say(
-            &json!({ "event": "waiting", "holder": holder.map(|holder| key(holder, claim)) }),
-            Some(format!("waiting for {}", holder_name(holder, claim))),
+            &json!({ "event": "waiting", "holder": holder.map(Registrant::json) }),
+            Some(format!("waiting for {}", holder_name(holder))),
         );
     }
 
-    pub(super) fn standby(&self, event: StandbyEvent) {
+    pub(super) fn standby(&self, lun: &Claimed, event: StandbyEvent) {
         match event {
             StandbyEvent::Waiting { holder, replaceable } => {
-                let claim = holder.and_then(ClaimKey::of);
-                let name = holder_name(holder, claim);
+                let holder = holder.map(|key| Registrant::of(key, lun, None));
+                let name = holder_name(holder.as_ref());
                 let note = if replaceable {
                     format!("standing by for {name}")
                 } else {
@@ -121,26 +145,25 @@ impl Reporter {
                         "waiting for {name}; without heartbeats from this cluster there is no automatic takeover"
                     )
                 };
-                let holder = holder.map(|holder| key(holder, claim));
+                let holder = holder.as_ref().map(Registrant::json);
                 self.say(
                     &json!({ "event": "waiting", "holder": holder, "replaceable": replaceable }),
                     Some(note),
                 );
             }
             StandbyEvent::TakingOver { owner } => {
-                let claim = ClaimKey::of(owner);
-                let note = format!("the heartbeats of {} have stopped; taking over", named(owner, claim));
-                self.say(&json!({ "event": "taking_over", "holder": key(owner, claim) }), Some(note));
+                let owner = Registrant::of(owner, lun, None);
+                let note = format!("the heartbeats of {owner} have stopped; taking over");
+                self.say(&json!({ "event": "taking_over", "holder": owner.json() }), Some(note));
             }
             _ => {}
         }
     }
 
-    pub(super) fn expecting(&self, owner: Key) {
-        let claim = ClaimKey::of(owner);
+    pub(super) fn expecting(&self, owner: &Registrant) {
         self.say(
-            &json!({ "event": "waiting", "holder": key(owner, claim) }),
-            Some(format!("waiting for a handover from {}", named(owner, claim))),
+            &json!({ "event": "waiting", "holder": owner.json() }),
+            Some(format!("waiting for a handover from {owner}")),
         );
     }
 

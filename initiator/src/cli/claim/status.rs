@@ -9,7 +9,7 @@ use super::super::failure::Failure;
 use super::super::output;
 use super::super::url::Url;
 use super::acquire::{advice, is_parked};
-use super::report;
+use super::report::{self, Registrant};
 use crate::cluster::claim::{Holder, Registrations, View, named};
 use crate::iscsi::commands::{
     CommandError, PersistentReadFullStatus, PersistentReadKeys, PersistentReadReservation,
@@ -40,7 +40,7 @@ async fn look(url: &Url, connection: &ConnectionArguments) -> Result<Registratio
 pub(super) async fn run(url: &Url, connection: &ConnectionArguments) -> Result<(), Failure> {
     let status = look(url, connection).await?;
     let (shown, view) = (Shown::of(&status), View::of(&status));
-    let describe = |key| report::key(key, view.claim(key));
+    let describe = |key| registrant(&status, &view, key).json();
     let layout = deciding_key(&view).map(report::layout);
     let owner = view.holder_key().filter(|&key| view.claim(key).is_some() && shown.state == "held");
     let heartbeat = owner.map(|key| KeyFlags::of(key).heartbeat);
@@ -63,8 +63,8 @@ pub(super) async fn run(url: &Url, connection: &ConnectionArguments) -> Result<(
     }
     output::line(shown.what);
     for (key, port) in each(&status) {
-        let from = port.map_or_else(String::new, |port| format!(" from {port}"));
-        output::line(format_args!("  {}{from}", named(key, view.claim(key))));
+        let port = port.map_or_else(String::new, |port| format!("{port}: "));
+        output::line(format_args!("  {port}{}", named(key, view.claim(key))));
     }
     if let Some(layout) = layout {
         output::line(format_args!("layout: {layout}"));
@@ -76,6 +76,10 @@ pub(super) async fn run(url: &Url, connection: &ConnectionArguments) -> Result<(
     }
     output::line(shown.advice);
     Ok(())
+}
+
+fn registrant(status: &Registrations, view: &View, key: Key) -> Registrant {
+    Registrant { key, claim: view.claim(key), name: status.name_of(key).cloned() }
 }
 
 /// Picks the reservation key whose flags give the LUN's disk layout. On a shared LUN, prefers the key of an
@@ -128,7 +132,7 @@ impl Shown {
             Holder::None => ("free", "the LUN is not reserved".into(), "The next claim or lock gets it.".into()),
             Holder::One { key, .. } if is_parked(view.claim(key)) => (
                 "parked",
-                format!("nobody uses the LUN; it was {}", named(key, view.claim(key))),
+                format!("nobody uses the LUN; it was {}", registrant(status, &view, key)),
                 view.claim(key).map_or_else(String::new, |known| {
                     format!(
                         "The next claim or lock with --cluster {0:x} gets it. `claim URL --release --cluster {0:x}` frees it for ordinary use.",
@@ -143,7 +147,7 @@ impl Shown {
             ),
             Holder::One { key, .. } => {
                 let claim = view.claim(key);
-                ("held", format!("the LUN is held by {}", named(key, claim)), format!("{}.", advice(key, claim)))
+                ("held", format!("the LUN is held by {}", registrant(status, &view, key)), format!("{}.", advice(key, claim)))
             }
             Holder::AllRegistrants { .. } => {
                 let advice = "Nodes of the same cluster can join with --mode shared. An exclusive claim must wait until all have left; if they are \

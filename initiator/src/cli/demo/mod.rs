@@ -226,7 +226,8 @@ impl<'a> Cluster<'a> {
             let there = (word(0), word(4));
             if there < newest {
                 return Err(Failure::local(format!(
-                    "block {number} has write {there:?} (epoch, number), and {newest:?} was acknowledged: this is a defect, please report it"
+                    "block {number} has write {} of epoch {}, and write {} of epoch {} was acknowledged: this is a defect, please report it",
+                    there.1, there.0, newest.1, newest.0
                 )));
             }
         }

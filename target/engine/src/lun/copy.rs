@@ -277,7 +277,7 @@ impl Manager {
             Stop::Destination(completion) => ("destination", completion),
         };
         let (status, sense) = (completion.status, completion.sense.as_ref().map(ToString::to_string));
-        tracing::info!(%initiator, who, ?status, sense, "a third-party copy was refused or failed");
+        tracing::info!(%initiator, who, %status, sense, "a third-party copy was refused or failed");
     }
 
     /// Checks, before each chunk, that the command may continue.

@@ -183,7 +183,7 @@ impl RecordKeeper {
             FenceFailure::Persist
         };
         for member in store.publish(&Notice { ticket, change }).map_err(unknown)? {
-            tracing::warn!(lun = %self.place, ?member, "a gateway did not answer and is fenced");
+            tracing::warn!(lun = %self.place, member = member.0, "a gateway did not answer and is fenced");
             store.fence(member).map_err(unknown)?;
         }
         Ok(())

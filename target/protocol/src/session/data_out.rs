@@ -326,7 +326,7 @@ impl DataOutTransfer {
         if header.data_sn != data_sn && self.expected > DATA_SEGMENT_LEN_DEFAULT {
             deviations.note(
                 Deviation::WrongNumber,
-                format_args!("Data-Out has {:?}, expected {data_sn:?}", header.data_sn),
+                format_args!("Data-Out has {}, expected {data_sn}", header.data_sn),
             );
             header.data_sn = data_sn;
         }

@@ -58,10 +58,7 @@ impl Session {
     pub(super) fn follow_cmd_sn(&mut self, cmd_sn: CmdSn) -> Result<(), RejectReason> {
         let expected = self.window.exp_cmd_sn();
         if self.kind == SessionKind::Discovery && cmd_sn != expected {
-            self.tolerate(
-                Deviation::WrongNumber,
-                format_args!("received {cmd_sn:?}, expected {expected:?}"),
-            )?;
+            self.tolerate(Deviation::WrongNumber, format_args!("received {cmd_sn}, expected {expected}"))?;
             self.window = CommandWindow::new(cmd_sn, self.settings.queue_depth);
             self.flow = FlowControl::new(&self.window);
             self.rejected.clear();

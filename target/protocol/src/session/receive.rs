@@ -316,7 +316,7 @@ impl Session {
         }
         if let Err(reason) = outcome {
             if self.should_log_error() {
-                tracing::warn!(cid = cid.0, opcode = bhs[0] & OPCODE_MASK, ?reason, "rejected a PDU");
+                tracing::warn!(cid = cid.0, opcode = bhs[0] & OPCODE_MASK, %reason, "rejected a PDU");
             }
             self.reject(cid, reason, bhs);
         }

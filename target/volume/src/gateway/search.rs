@@ -41,7 +41,10 @@ pub(super) fn everywhere<T: Send + 'static>(
     while !pools.is_empty() {
         let Ok((pool, more)) = results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
         else {
-            tracing::warn!(?pools, "pools do not respond; their LUN numbers are not compared");
+            tracing::warn!(
+                pools = pools.join(", "),
+                "pools do not respond; their LUN numbers are not compared"
+            );
             break;
         };
         pools.retain(|other| *other != pool);

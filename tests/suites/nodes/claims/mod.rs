@@ -9,6 +9,7 @@ mod interruptions;
 mod layouts;
 mod leases;
 mod locks;
+mod messages;
 mod node;
 mod paths;
 mod processes;

@@ -92,7 +92,7 @@ fn claiming_a_busy_lun_fails_without_wait_flag() {
     let mut first = start_claim(&served, 1, &["--", "sh", "-c", "echo ready; exec sleep 60"]);
     let refused = run_claim(&served, 2, &["--", "echo", "never"]);
     assert_eq!((refused.code(), refused.stdout.as_str()), (Some(7), ""), "{refused}");
-    for word in ["held by node 1, epoch 1", "key 0x", "--wait", "--force"] {
+    for word in ["held by iqn.", "(node 1, epoch 1, key 0x", "--wait", "--force"] {
         assert!(refused.stderr.contains(word), "{word}: {refused}");
     }
     let state = claim_state(&served);
@@ -102,7 +102,7 @@ fn claiming_a_busy_lun_fails_without_wait_flag() {
 
     let words = claim_words(&served, 3, &["--wait", "--", "sh", "-c", "echo \"$LUNKEEP_EPOCH\""]);
     let mut third = Daemon::start(Command::new(PROGRAMS.initiator).args(words));
-    third.wait_for_log("waiting for node 1, epoch 1");
+    assert!(third.wait_for_log("waiting for iqn.").contains("(node 1, epoch 1"), "{third}");
     first.signal(Signal::TERM);
     assert_eq!(first.wait(TIMEOUT).and_then(|status| status.code()), Some(143), "{first}");
     assert_eq!(third.wait(TIMEOUT).and_then(|status| status.code()), Some(0), "{third}");
@@ -196,7 +196,7 @@ fn claim_needs_force_if_other_software_holds_reservation() {
     for cluster in ["1ee7", "9a2b"] {
         let refused = run_claim(&served, 1, &["--cluster", cluster, "--", "true"]);
         assert!(
-            refused.code() == Some(7) && refused.stderr.contains("held by an unknown initiator with key"),
+            refused.code() == Some(7) && refused.stderr.contains("The key belongs to other software"),
             "{refused}"
         );
     }
@@ -250,7 +250,7 @@ fn exclusive_claim_succeeds_only_after_shared_holders_exit() {
     let mut nodes = [1, 2].map(|node| start_claim(&served, node, &hold));
     assert_eq!(claim_state(&served)["state"], "shared");
     let refused = run_claim(&served, 3, &["--", "true"]);
-    assert!(refused.code() == Some(7) && refused.stderr.contains("shared by node 1"), "{refused}");
+    assert!(refused.code() == Some(7) && refused.stderr.contains("shared by iqn."), "{refused}");
     for node in &mut nodes {
         node.signal(Signal::TERM);
         assert_eq!(node.wait(TIMEOUT).and_then(|status| status.code()), Some(143), "{node}");

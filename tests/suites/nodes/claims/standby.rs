@@ -186,7 +186,7 @@ fn child_process_dies_when_claim_process_is_killed() {
     owner.kill();
     wait_for_end_of(child);
     let next = rig.run(2, &[&FAST[..], &["--", "sh", "-c", "echo $LUNKEEP_EPOCH"]].concat());
-    assert!(next.stderr.contains("the heartbeats of node 1, epoch 1"), "{next}");
+    assert!(next.stderr.contains("the heartbeats of iqn."), "{next}");
     assert_eq!(next.expect_success().trim(), "2");
 }
 

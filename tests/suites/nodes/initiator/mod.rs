@@ -11,6 +11,7 @@ mod library;
 mod load;
 mod lun;
 mod lun_cuts;
+mod messages;
 mod output_files;
 mod paths;
 mod restarts;

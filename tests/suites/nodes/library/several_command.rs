@@ -81,7 +81,7 @@ async fn busy_disk_is_named_and_can_be_awaited_or_forced() {
     let holder = pair.single(7, 1).acquire().await.unwrap();
     let refused = run(&pair, 1, &pair.urls(), &["--", "true"]);
     assert!(
-        refused.code() == Some(7) && refused.stderr.contains("disk 1: the LUN is held by node 7"),
+        refused.code() == Some(7) && refused.stderr.contains("disk 1: the LUN is held by iqn."),
         "{refused}"
     );
     assert_eq!(pair.states(), ["parked", "held"]);

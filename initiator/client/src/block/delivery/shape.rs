@@ -269,8 +269,10 @@ pub fn check(io: &Io, geometry: &Geometry) -> Result<(), Cause> {
         Io::WriteZeroes { offset, len, .. } => range(*offset, *len),
         Io::Unmap { .. } if !geometry.unmap => Err(Cause::NotSupported),
         Io::Unmap { ranges } => ranges.iter().try_for_each(|r| {
-            let len =
-                r.end.checked_sub(r.start).ok_or_else(|| Cause::Request(format!("invalid range {r:?}")))?;
+            let len = r
+                .end
+                .checked_sub(r.start)
+                .ok_or_else(|| Cause::Request(format!("invalid range from {} to {}", r.start, r.end)))?;
             range(r.start, len)
         }),
         Io::CompareAndWrite { .. } if geometry.compare_and_write_len_max == 0 => Err(Cause::NotSupported),

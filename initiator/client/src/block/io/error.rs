@@ -48,7 +48,7 @@ pub enum Cause {
     #[error("the claim is lost: {0}")]
     ClaimLost(String),
     /// The device returned an error that has no more specific variant.
-    #[error("the device returned {status:?}{}", sense.as_ref().map_or_else(String::new, |sense| format!(": {sense}")))]
+    #[error("the device returned {status}{}", sense.as_ref().map_or_else(String::new, |sense| format!(": {sense}")))]
     Device {
         /// The SCSI status.
         status: Status,

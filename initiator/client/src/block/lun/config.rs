@@ -85,7 +85,9 @@ pub enum OpenError {
     /// The portal is not in the target portal group that the LUN's first session used, so a login there would
     /// not terminate that session's SCSI tasks.
     #[error(
-        "{portal} is in target portal group {found:?}, but the LUN is used through group {wanted:?}; open it once for each group"
+        "{portal} is in {}, but the LUN is used through {}; open it once for each group",
+        portal_group(*found),
+        portal_group(*wanted)
     )]
     PortalGroup {
         /// The portal.
@@ -112,7 +114,8 @@ pub enum OpenError {
     Short(Error),
     /// This process already has a session with the same initiator name and ISID at this target portal group.
     #[error(
-        "this process already uses the same initiator name and ISID at target portal group {group:?}; give each LUN its own path slot"
+        "this process already uses the same initiator name and ISID at {}; give each LUN its own path slot",
+        portal_group(*group)
     )]
     PortInUse {
         /// The target portal group.
@@ -141,6 +144,13 @@ pub enum OpenError {
         /// Number of consecutive sessions that the target closed.
         count: u32,
     },
+}
+
+fn portal_group(tag: Option<PortalGroupTag>) -> String {
+    match tag {
+        Some(PortalGroupTag(tag)) => format!("target portal group {tag}"),
+        None => "a target portal group without a tag".into(),
+    }
 }
 
 impl OpenError {

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use lunkeep_common::name::PortalGroupTag;
 use lunkeep_common::pdu::async_message::AsyncEvent;
 use lunkeep_common::pdu::scsi_response::split_sense;
+use lunkeep_common::scsi::Asc;
 use lunkeep_common::scsi::{Lun as LunNumber, Sense, Status};
 use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
@@ -59,6 +60,8 @@ pub(super) struct Task {
     probes: FxHashMap<UnitId, UnitProbe>,
     /// Unit attentions and deferred errors received during logins.
     login_sense: (mpsc::UnboundedSender<UnitSense>, mpsc::UnboundedReceiver<UnitSense>),
+    /// Whether one of them has reported a restart since the last session began.
+    has_seen_restart: bool,
     /// Units with pending work.
     touched: Vec<UnitId>,
     /// Units that may have a command to send, in round-robin order.
@@ -116,6 +119,7 @@ impl Task {
             next_unit: id + 1,
             probes: FxHashMap::default(),
             login_sense: mpsc::unbounded_channel(),
+            has_seen_restart: false,
             touched,
             turns: VecDeque::new(),
             due: None,
@@ -355,10 +359,10 @@ impl Task {
             }
         }
         if useless && let Some(wire) = &self.wire {
-            let portal = wire.info.portal.clone();
             let limit = self.config.limits.abort;
             let cause = SessionError::Unanswered { what: "ABORT TASK with success", limit };
-            self.lose(Error::Lost { portal, cause: LostCause::Session(cause) });
+            let error = wire.direct.lost(LostCause::Session(cause));
+            self.lose(error);
         }
         self.dial();
     }
@@ -380,6 +384,7 @@ impl Task {
             return;
         }
         while let Ok((id, sense)) = self.login_sense.1.try_recv() {
+            self.has_seen_restart |= sense.asc == Asc::POWER_ON_RESET;
             if let Some(unit) = self.units.get_mut(&id) {
                 unit.core.handle_sense(sense, None, now());
                 unit.touch(&mut self.touched);

@@ -23,7 +23,7 @@ pub(super) enum AdmissionError {
     #[error("this node is registered on the LUN, but no reservation key was given to register this path")]
     NoKey,
     /// This node is registered with a different key.
-    #[error("this node is registered with key {0:?}, not with the given key")]
+    #[error("this node is registered with key {0}, not with the given key")]
     OtherKey(Key),
     /// With reservation types 1 and 3, only the holder's port may write.
     #[error(

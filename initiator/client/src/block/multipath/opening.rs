@@ -98,7 +98,8 @@ pub(super) async fn open_path(
         lun.close().await;
         return Err(refusal.into());
     }
-    info!(portal = ?lun.session().map(|session| session.portal.to_string()), "path opened");
+    let portal = lun.session().map(|session| session.portal.to_string());
+    info!(portal, "path opened");
     Ok(lun)
 }
 

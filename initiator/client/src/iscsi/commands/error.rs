@@ -10,7 +10,7 @@ use lunkeep_common::scsi::{Sense, SenseKey, Status};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// The command completed with a status other than GOOD.
-    #[error("{operation} ended with {status:?}{}", sense.as_ref().map_or_else(String::new, |sense| format!(": {sense}")))]
+    #[error("{operation} ended with {status}{}", sense.as_ref().map_or_else(String::new, |sense| format!(": {sense}")))]
     Status {
         /// The command.
         operation: &'static str,
@@ -43,7 +43,7 @@ pub enum CommandError {
         most: u16,
     },
     /// The device returned GOOD with an incomplete transfer.
-    #[error("{operation} succeeded with an incomplete transfer: {residual:?}")]
+    #[error("{operation} succeeded with an incomplete transfer: {residual}")]
     Residual {
         /// The command.
         operation: &'static str,

@@ -3,11 +3,12 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lunkeep_common::text::TargetAddress;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::config::Config;
 use super::error::{Error, require_runtime};
@@ -17,23 +18,30 @@ use crate::limits::NEXT_ADDRESS_AFTER;
 pub(super) async fn dial(config: &Config, portal: &TargetAddress) -> Result<TcpStream, Error> {
     require_runtime()?;
     let limit = config.login_limit;
-    let slow = |_| Error::Slow { portal: portal.clone(), what: "accept a connection", limit };
-    timeout(limit, connect(config, portal)).await.map_err(slow)?
+    let start = Instant::now();
+    // The two steps time out separately, because a silent resolver and a silent host have different remedies.
+    let addresses = timeout(limit, lookup_host((portal.host.as_str(), portal.port)))
+        .await
+        .unwrap_or_else(|_| Err(no_answer(limit)))
+        .map_err(|source| Error::Resolve { portal: portal.clone(), source: Arc::new(source) })?;
+    timeout(limit.saturating_sub(start.elapsed()), connect(config, addresses.collect()))
+        .await
+        .unwrap_or_else(|_| Err(no_answer(limit)))
+        .map_err(|source| Error::Connect { portal: portal.clone(), source: Arc::new(source) })
 }
 
-async fn connect(config: &Config, portal: &TargetAddress) -> Result<TcpStream, Error> {
-    let resolve = |source| Error::Resolve { portal: portal.clone(), source: Arc::new(source) };
-    let addresses = lookup_host((portal.host.as_str(), portal.port)).await.map_err(resolve)?;
-    let connected = async {
-        let stream = first_of(addresses.collect()).await?;
-        // Disable Nagle's algorithm, so that small commands do not wait for earlier data to be acknowledged.
-        stream.set_nodelay(true)?;
-        if let Some(limit) = config.unacknowledged_limit {
-            socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(limit))?;
-        }
-        Ok(stream)
-    };
-    connected.await.map_err(|source| broken(portal, source))
+fn no_answer(limit: Duration) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {:.1} s", limit.as_secs_f64()))
+}
+
+async fn connect(config: &Config, addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let stream = first_of(addresses).await?;
+    // Disable Nagle's algorithm, so that small commands do not wait for earlier data to be acknowledged.
+    stream.set_nodelay(true)?;
+    if let Some(limit) = config.unacknowledged_limit {
+        socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(limit))?;
+    }
+    Ok(stream)
 }
 
 /// Connects to the first address that responds. An unresponsive one delays the next only briefly (RFC 8305
@@ -57,18 +65,16 @@ async fn first_of(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     }
 }
 
-fn broken(portal: &TargetAddress, source: io::Error) -> Error {
-    Error::Connect { portal: portal.clone(), source: Arc::new(source) }
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
 
+    use lunkeep_common::name::Isid;
     use socket2::{Domain, Socket, Type};
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::iscsi::engine::Identity;
 
     /// A listener with a full backlog, which ignores new connections, and the sockets that fill it.
     fn silent() -> (Socket, Vec<Socket>, SocketAddr) {
@@ -86,6 +92,33 @@ mod tests {
         (listener, queued.collect(), address.as_socket().unwrap())
     }
 
+    async fn failure(address: SocketAddr, login_limit: Duration) -> String {
+        let identity = Identity { name: "iqn.2026-11.org.example:a".parse().unwrap(), isid: Isid([0x80; 6]) };
+        let config = Config { login_limit, ..Config::new(identity).unwrap() };
+        dial(&config, &address.to_string().parse().unwrap()).await.unwrap_err().to_string()
+    }
+
+    #[tokio::test]
+    async fn unanswered_connection_suggests_a_firewall_and_names_the_port() {
+        let silent = silent();
+        let address = silent.2;
+        let error = failure(address, Duration::from_millis(100)).await;
+        let expected = format!(
+            "cannot connect to {address}: no answer within 0.1 s; the host is down, or a firewall or a missing \
+             route blocks TCP port {}.",
+            address.port()
+        );
+        assert!(error.starts_with(&expected), "{error}");
+    }
+
+    #[tokio::test]
+    async fn refused_connection_says_that_nothing_listens() {
+        let bound = tokio::net::TcpSocket::new_v4().unwrap();
+        bound.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let error = failure(bound.local_addr().unwrap(), Duration::from_secs(60)).await;
+        assert!(error.contains("nothing listens there") && error.contains("`ss -ltn`"), "{error}");
+    }
+
     #[tokio::test]
     async fn dead_addresses_are_skipped() {
         let (_listener, _queued, silent) = silent();
@@ -95,8 +128,7 @@ mod tests {
         bound.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let closed = bound.local_addr().unwrap();
         let address = good.local_addr().unwrap();
-        let stream =
-            timeout(std::time::Duration::from_secs(60), first_of(vec![closed, silent, address])).await;
+        let stream = timeout(Duration::from_secs(60), first_of(vec![closed, silent, address])).await;
         assert_eq!(
             stream.expect("blocked on the unresponsive address").unwrap().peer_addr().unwrap(),
             address

@@ -9,6 +9,7 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use lunkeep_common::name::Cid;
@@ -23,6 +24,7 @@ use super::error::{Error, LostCause};
 use super::joiner::Joiner;
 use super::login::LoggedIn;
 use super::pending::is_single_threaded;
+use super::stall::{Route, Stall};
 use super::wire::{Received, Receiver, Sender};
 use crate::iscsi::commands::Request;
 use crate::iscsi::session::{Event, FullFeature, Ticket};
@@ -32,6 +34,7 @@ use crate::limits::OUTPUT_LEN_MAX;
 /// [`Direct::turn`]. Dropping it closes its connections without a logout.
 pub struct Direct {
     portal: TargetAddress,
+    route: Option<Route>,
     machine: FullFeature,
     links: Vec<Link>,
     joiner: Joiner,
@@ -65,8 +68,17 @@ impl std::fmt::Debug for Direct {
 impl Direct {
     pub(super) fn new(first: LoggedIn, machine: FullFeature, joiner: Joiner) -> Self {
         let LoggedIn { portal, cid, receiver, sender, .. } = first;
+        let route = sender.route();
         let links = vec![Link { cid, receiver, sender }];
-        Self { portal, machine, links, joiner, alarm: Alarm::default(), busy_poll: BusyPoll::default() }
+        Self {
+            portal,
+            route,
+            machine,
+            links,
+            joiner,
+            alarm: Alarm::default(),
+            busy_poll: BusyPoll::default(),
+        }
     }
 
     /// The session's portal, after redirections.
@@ -166,7 +178,19 @@ impl Direct {
 
     /// Like [`Direct::turn`], but returns by `until` at the latest.
     pub(crate) async fn turn_until(&mut self, until: Option<std::time::Instant>) -> Result<(), Error> {
-        self.step(until).await.map_err(|cause| Error::Lost { portal: self.portal.clone(), cause })
+        self.step(until).await.map_err(|cause| self.lost(cause))
+    }
+
+    /// The error of this session, which `cause` has ended. It adds what the session knows about a timeout.
+    pub(crate) fn lost(&self, mut cause: LostCause) -> Error {
+        if cause.is_timeout()
+            && let Some(transfer) = self.machine.stalled_transfer()
+            && let Some(route) = self.route
+        {
+            let stall = Arc::new(Stall { transfer, route });
+            cause = LostCause::Stalled { timeout: Arc::new(cause), stall };
+        }
+        Error::Lost { portal: self.portal.clone(), cause }
     }
 
     pub(super) async fn step(&mut self, until: Option<std::time::Instant>) -> Result<(), LostCause> {

@@ -55,9 +55,9 @@ impl Driver {
             Ok(()) => LostCause::Session(SessionError::LoggedOut),
             Err(cause) => cause,
         };
-        let portal = self.direct.portal().clone();
-        debug!(%portal, %cause, "session ended");
-        self.end.send_replace(Some(Error::Lost { portal, cause }));
+        let error = self.direct.lost(cause);
+        debug!(%error, "session ended");
+        self.end.send_replace(Some(error));
         drop(waiting);
         close_and_drain(&mut self.messages).await;
     }
@@ -151,7 +151,7 @@ fn answer(waiting: &mut FxHashMap<Ticket, Waiting>, event: Event, portal: &Targe
             }
         }
         Event::Message { message, .. } => {
-            info!(%portal, event = ?message.event, "asynchronous message from the target")
+            info!(%portal, event = %message.event, "asynchronous message from the target")
         }
         Event::LoggedOut => {}
     }

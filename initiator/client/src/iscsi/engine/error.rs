@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunkeep_common::login::initiator_side::{InitiatorConfigError, InitiatorLoginError};
+use lunkeep_common::name::IscsiName;
 use lunkeep_common::pdu::EncodeError;
 use lunkeep_common::pdu::login::LoginStatus;
 use lunkeep_common::text::TargetAddress;
 use lunkeep_common::text::address::ListingError;
 
+use super::stall::Stall;
 use crate::iscsi::commands::CommandError;
 use crate::iscsi::session::{SessionError, SubmitError, TaskFailure, TextFailure};
 
@@ -24,15 +26,15 @@ pub enum Error {
         /// The resolver's error.
         source: Arc<io::Error>,
     },
-    /// The connection was refused, or the host is unreachable.
-    #[error("cannot connect to {portal}: {source}")]
+    /// The connection was refused or got no answer, or the host is unreachable.
+    #[error("cannot connect to {portal}: {source}{}", connect_advice(portal, source))]
     Connect {
         /// The portal.
         portal: TargetAddress,
         /// The socket error.
         source: Arc<io::Error>,
     },
-    /// Connecting, logging in or identifying a LUN timed out.
+    /// Logging in or identifying a LUN timed out.
     #[error("{portal} did not {what} within {:.1} s", limit.as_secs_f64())]
     Slow {
         /// The portal.
@@ -49,10 +51,12 @@ pub enum Error {
     #[error("cannot get random bytes: {0}")]
     Random(#[from] getrandom::Error),
     /// The login failed.
-    #[error("login at {portal}: {error}{}", advice(error))]
+    #[error("login at {portal}: {error}{}", login_advice(initiator, error))]
     Login {
         /// The portal.
         portal: TargetAddress,
+        /// The name under which this node tried to log in.
+        initiator: IscsiName,
         /// Why it failed.
         error: InitiatorLoginError,
     },
@@ -155,6 +159,14 @@ pub enum LostCause {
     /// The socket failed.
     #[error("the connection failed: {0}")]
     Io(Arc<io::Error>),
+    /// The connection timed out during its first large transfer, which is how a wrong MTU shows.
+    #[error("{timeout}; {stall}")]
+    Stalled {
+        /// What timed out.
+        timeout: Arc<Self>,
+        /// The transfer, and how to check the network.
+        stall: Arc<Stall>,
+    },
     /// An outgoing PDU could not be encoded, which is a bug in this library.
     #[error("cannot encode a PDU: {0}")]
     Encode(#[from] EncodeError),
@@ -170,6 +182,15 @@ pub enum LostCause {
 }
 
 impl LostCause {
+    /// Whether the target fell silent, as opposed to ending the connection or sending something wrong.
+    pub(super) fn is_timeout(&self) -> bool {
+        match self {
+            Self::Session(error) => matches!(error, SessionError::Unanswered { .. }),
+            Self::Io(error) => error.kind() == io::ErrorKind::TimedOut,
+            _ => false,
+        }
+    }
+
     /// Whether the error affects only one connection, which a session may survive.
     pub(super) const fn affects_one_connection(&self) -> bool {
         matches!(self, Self::Io(_) | Self::Session(SessionError::Closed | SessionError::Frame(_)))
@@ -182,22 +203,43 @@ impl From<io::Error> for LostCause {
     }
 }
 
-/// A hint to append to the message of a common login failure.
-fn advice(error: &InitiatorLoginError) -> &'static str {
+/// The likely cause of a failure to connect and the next step, to append to its message.
+fn connect_advice(portal: &TargetAddress, error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::ConnectionRefused => {
+            "; nothing listens there, or a firewall rejects the port. Start the target, or see with `ss -ltn` on \
+             its host which address it listens on"
+                .into()
+        }
+        io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => format!(
+            "; the host is down, or a firewall or a missing route blocks TCP port {}. If `ping {}` gets answers, \
+             open that port in the firewall",
+            portal.port, portal.host
+        ),
+        _ => String::new(),
+    }
+}
+
+/// The next step after a common login failure, to append to its message.
+fn login_advice(initiator: &IscsiName, error: &InitiatorLoginError) -> String {
+    // A target tells a stranger as little as it can, so only its operator can see the exact reason.
+    const REASON: &str = "On a Lunkeep target, `lunkeep-target ctl status` shows the reason";
     match error {
         InitiatorLoginError::Refused { status: LoginStatus::AuthenticationFailure } => {
-            "; check the CHAP user and the secret"
+            format!("; give the CHAP user and the secret that the target has for {initiator}. {REASON}")
         }
-        InitiatorLoginError::Refused { status: LoginStatus::AuthorizationFailure } => {
-            "; allow this initiator name on the target"
-        }
+        InitiatorLoginError::Refused { status: LoginStatus::AuthorizationFailure } => format!(
+            "; its rules do not admit {initiator} from this address. Correct the initiator name, or allow it on \
+             the target. {REASON}"
+        ),
         InitiatorLoginError::Refused { status: LoginStatus::NotFound } => {
-            "; a discovery at this portal lists the target names"
+            "; a discovery at this portal lists the target names".into()
         }
         InitiatorLoginError::TargetNotProved => {
             "; check the target's CHAP user and secret; if they are correct, the target may be an impostor"
+                .into()
         }
-        error if is_target_error(error) => "; try again later",
-        _ => "",
+        error if is_target_error(error) => "; try again later".into(),
+        _ => String::new(),
     }
 }

@@ -90,8 +90,7 @@ impl Initiator {
     /// Connects to a portal without logging in.
     ///
     /// # Errors
-    /// [`Error::Resolve`] for an unknown host, [`Error::Connect`] if the connection fails, and
-    /// [`Error::Slow`] if it times out.
+    /// [`Error::Resolve`] for an unknown host, and [`Error::Connect`] if the connection fails or times out.
     pub async fn dial(&self, portal: &TargetAddress) -> Result<Dialed, Error> {
         Ok(Dialed { portal: portal.clone(), stream: dial(&self.config, portal).await? })
     }

@@ -150,7 +150,10 @@ async fn exchange(
                 }
                 return Ok(End::Redirect(address));
             }
-            InitiatorStep::Failed(error) => return Err(Error::Login { portal: portal.clone(), error }),
+            InitiatorStep::Failed(error) => {
+                let initiator = config.identity.name.clone();
+                return Err(Error::Login { portal: portal.clone(), initiator, error });
+            }
         }
     }
 }

@@ -33,6 +33,7 @@ mod pending;
 pub mod retry;
 #[doc(hidden)]
 pub mod secret;
+mod stall;
 
 #[doc(hidden)]
 pub mod state;
@@ -48,5 +49,6 @@ pub use error::{Error, LostCause};
 pub use handle::{LunHandle, Session, SessionInfo};
 pub use initiator::{Dialed, Initiator};
 pub(crate) use pending::{Pending, close_and_drain, yield_to_callers};
+pub use stall::Stall;
 #[cfg(feature = "nbd")]
 pub(crate) use {busy_poll::BusyPoll, pending::is_single_threaded};

@@ -16,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 use super::error::LostCause;
+use super::stall::Route;
 use crate::iscsi::session::SessionError;
 
 /// The receiving half.
@@ -134,6 +135,10 @@ impl Receiver {
 }
 
 impl Sender {
+    pub(super) fn route(&self) -> Option<Route> {
+        Route::of(self.half.as_ref())
+    }
+
     pub(super) fn enter_full_feature(&mut self, digests: Digests) {
         self.digests = digests;
     }

@@ -25,7 +25,7 @@ pub enum SessionError {
         name: &'static str,
     },
     /// The target skipped or repeated a StatSN, which error recovery level 0 cannot recover from.
-    #[error("the target sent {found:?}, expected {expected:?} (RFC 7143 4.2.2.2)")]
+    #[error("the target sent {found}, expected {expected} (RFC 7143 4.2.2.2)")]
     StatSn {
         /// The expected StatSN.
         expected: StatSn,
@@ -57,7 +57,7 @@ pub enum SessionError {
         rule: &'static str,
     },
     /// The target rejected a PDU, and the session cannot continue consistently.
-    #[error("the target rejected a PDU with opcode {opcode:#04x}: {reason:?}")]
+    #[error("the target rejected a PDU with opcode {opcode:#04x}: {reason}")]
     Rejected {
         /// Opcode of our PDU.
         opcode: u8,
@@ -66,7 +66,7 @@ pub enum SessionError {
     },
     /// The target announced that it is dropping the connection or the session.
     #[error(
-        "the target is dropping the session ({event:?}) and asks to wait {time2wait} s before reconnecting"
+        "the target is dropping the session ({event}) and asks to wait {time2wait} s before reconnecting"
     )]
     Dropped {
         /// The asynchronous event.
@@ -85,7 +85,7 @@ pub enum SessionError {
         limit: Duration,
     },
     /// A command timed out and the target did not abort it, so its outcome is unknown.
-    #[error("a command timed out and the target did not abort it ({result:?})")]
+    #[error("a command timed out and the target did not abort it ({result})")]
     NotAborted {
         /// The target's answer to ABORT TASK.
         result: TaskManagementResult,
@@ -105,7 +105,7 @@ pub enum SessionError {
     #[error("the session is logged out")]
     LoggedOut,
     /// The target refused the logout.
-    #[error("the target answered the logout with {result:?}")]
+    #[error("the target refused the logout: {result}")]
     LogoutRefused {
         /// The logout response.
         result: LogoutResult,
@@ -120,7 +120,7 @@ fn seconds(limit: Duration) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DataInFault {
     /// A PDU is missing or duplicated.
-    #[error("received {found:?}, expected {expected:?}")]
+    #[error("received {found}, expected {expected}")]
     DataSn {
         /// The expected DataSN.
         expected: DataSn,
@@ -149,7 +149,7 @@ pub enum DataInFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum R2tFault {
     /// An R2T is missing or duplicated.
-    #[error("received {found:?}, expected {expected:?}")]
+    #[error("received {found}, expected {expected}")]
     R2tSn {
         /// The expected R2TSN.
         expected: R2tSn,
@@ -192,13 +192,13 @@ pub enum TaskFailure {
         response: u8,
     },
     /// The target rejected the command's PDU.
-    #[error("the target rejected the command: {reason:?}")]
+    #[error("the target rejected the command: {reason}")]
     Rejected {
         /// The reason.
         reason: RejectReason,
     },
     /// The command's connection was lost, and the target could not reassign it. Its outcome is unknown.
-    #[error("the command was lost with its connection ({result:?})")]
+    #[error("the command was lost with its connection ({result})")]
     NotReassigned {
         /// The target's answer to TASK REASSIGN.
         result: TaskManagementResult,
@@ -224,7 +224,7 @@ pub enum TextFailure {
     #[error("invalid text from the target: {0}")]
     Text(#[from] TextError),
     /// The target rejected the request.
-    #[error("the target rejected the text request: {reason:?}")]
+    #[error("the target rejected the text request: {reason}")]
     Rejected {
         /// The reason.
         reason: RejectReason,

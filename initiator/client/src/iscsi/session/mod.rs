@@ -32,6 +32,7 @@
 mod data_in;
 mod error;
 mod exchange;
+mod large;
 mod link;
 mod memory;
 mod pacing;
@@ -61,10 +62,12 @@ use lunkeep_common::serial::CmdSn;
 use lunkeep_common::text::Pairs;
 
 pub use error::{DataInFault, R2tFault, SessionError, SubmitError, TaskFailure, TextFailure};
+pub(crate) use large::LargeTransfer;
 
 use crate::iscsi::commands::{Completion, Request, Transfer};
 use crate::limits::{TASKS_MAX, TRANSFER_LEN_MAX};
 use exchange::Exchange;
+use large::Passed;
 use link::Link;
 use memory::Memory;
 use pacing::Pacer;
@@ -195,6 +198,7 @@ pub struct FullFeature {
     /// The last slot of the command window is for PERSISTENT RESERVE commands.
     keeps_last_slot: bool,
     pacer: Option<Pacer>,
+    passed: Passed,
     /// Commands to send again.
     retries: VecDeque<InitiatorTaskTag>,
     events: VecDeque<Event>,
@@ -230,6 +234,7 @@ impl FullFeature {
             queue: VecDeque::new(),
             keeps_last_slot: false,
             pacer: None,
+            passed: Passed::default(),
             retries: VecDeque::new(),
             events: VecDeque::new(),
             deviations: Deviations::default(),
@@ -386,6 +391,8 @@ impl FullFeature {
         }
         if task.sent.is_none() {
             self.queue.retain(|&queued| queued != tag);
+        } else {
+            self.passed.note(&task.request);
         }
         Some(task)
     }

@@ -126,7 +126,7 @@ fn list_fails_with_reason_on_exclusively_claimed_lun() {
     let mut owner = claim("echo ready; exec sleep 600");
     owner.wait_for_output(|lines| (!lines.is_empty()).then_some(()));
     let held = list();
-    assert!(held.code() == Some(7) && held.stderr.contains("held by node 1"), "{held}");
+    assert!(held.code() == Some(7) && held.stderr.contains("(node 1, "), "{held}");
     owner.signal(Signal::TERM);
     assert_exit_code(&mut owner, 128 + 15);
     let left = list();

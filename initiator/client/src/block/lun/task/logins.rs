@@ -1,5 +1,6 @@
 //! Handles the loss of the session, and reconnects and logs in again.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -66,7 +67,9 @@ impl Task {
             Ok(_) => {}
             Err(error) => {
                 debug!(%error, "no connection yet");
-                if matches!(error, Error::Connect { .. }) {
+                // A timeout does not show that the target is absent, because only the network may have failed.
+                if matches!(&error, Error::Connect { source, .. } if source.kind() != io::ErrorKind::TimedOut)
+                {
                     self.reconnect.handle_absence(portal);
                 }
                 self.no_session(Arc::new(error));
@@ -91,6 +94,12 @@ impl Task {
             Ok(Opened { wire, first, more, probes, failed }) => {
                 info!(portal = %wire.info.portal, target = %self.config.target, "session re-established");
                 self.login_limit = RELOGIN_LIMIT_MIN;
+                // After a login has ended a session, a Lunkeep target reports a nexus loss and not a restart. Other
+                // targets may report a restart to every session, so it proves nothing there.
+                let is_lunkeep = first.content_id.is_some();
+                if std::mem::take(&mut self.has_seen_restart) && is_lunkeep {
+                    self.reconnect.handle_absence(portal);
+                }
                 self.reconnect.handle_up(portal, now());
                 self.enter_group(&wire);
                 self.wire = Some(wire);
@@ -142,7 +151,12 @@ impl Task {
     pub(super) fn lose(&mut self, error: Error) {
         let Some(mut wire) = self.wire.take() else { return };
         let (path, now) = (wire.info.portal.to_string(), now());
-        info!(%error, "session lost");
+        if matches!(error, Error::Lost { cause: LostCause::Stalled { .. }, .. }) {
+            // The next login will succeed and stall again, so no request reports this until its own timeout.
+            warn!(%error, "session lost");
+        } else {
+            info!(%error, "session lost");
+        }
         let loss = wire.loss(&error);
         // If this initiator dropped the session on purpose, the path has not failed. Reconnect to the same
         // portal in that case, to avoid a needless move to another portal group.

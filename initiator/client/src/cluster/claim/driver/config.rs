@@ -115,7 +115,7 @@ pub enum ClaimError {
     #[error("cannot release the claim: {0}")]
     NotParked(String),
     /// The operation is not allowed in this phase.
-    #[error("the operation is not allowed in claim state {0:?}")]
+    #[error("the operation is not allowed while the claim is {0}")]
     Phase(Phase),
     /// A command failed.
     #[error(transparent)]

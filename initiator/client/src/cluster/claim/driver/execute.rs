@@ -7,7 +7,7 @@ use lunkeep_common::scsi::Asc;
 use tokio::time::sleep;
 
 use super::metadata::Metadata;
-use super::registrations;
+use super::registrations::{self, LastRead};
 use super::wire::{self, RecordPlace};
 use crate::block::{BlockDevice as _, Event, Lun, Roaming};
 use crate::cluster::claim::{Answer, Command, RecordSite};
@@ -21,6 +21,7 @@ pub(super) struct Run {
     /// The LUN's paths, and the relative target port through which the command must be sent.
     pub(super) path: (Roaming, Option<u16>),
     pub(super) metadata: Arc<Metadata>,
+    pub(super) last_read: LastRead,
     pub(super) site: RecordSite,
     /// The claim is held and not suspended.
     pub(super) owned: bool,
@@ -57,7 +58,7 @@ impl Run {
         Ok(match self.lun.manage(TaskManagementFunction::LogicalUnitReset).await? {
             TaskManagementResult::FunctionComplete => Answer::Good,
             TaskManagementResult::NotSupported => Answer::NotSupported,
-            result => Answer::Failed(format!("LOGICAL UNIT RESET ended with {result:?}")),
+            result => Answer::Failed(format!("LOGICAL UNIT RESET failed: {result}")),
         })
     }
 
@@ -67,6 +68,7 @@ impl Run {
                 // Read the registrations first, and then check whether the LUN's content was replaced. If it
                 // is replaced after the check, a new unit attention reports that.
                 let status = registrations::read(&self.lun).await?;
+                self.last_read.set(status.clone());
                 if self.verifying && self.metadata.content_replaced().await? {
                     return Ok(None);
                 }

@@ -55,7 +55,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use lunkeep_common::claim_format::Announcement;
-use lunkeep_common::name::InitiatorPort;
+use lunkeep_common::name::{InitiatorPort, IscsiName};
 use lunkeep_common::scsi::persistent::Key;
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -85,6 +85,7 @@ use access::{Access, Part};
 use doubt::Suspensions;
 use lease::Leases;
 use local::LocalNode;
+use registrations::LastRead;
 use space::Space;
 use task::{Attempt, Message, Task};
 
@@ -109,6 +110,7 @@ pub struct Claimed {
     steps: Arc<Mutex<Vec<Step>>>,
     heartbeat: watch::Receiver<Option<Instant>>,
     leases: Arc<Leases>,
+    last_read: LastRead,
 }
 
 impl Claimed {
@@ -172,6 +174,7 @@ impl Claimed {
         );
         let steps = task.steps();
         let leases = task.leases();
+        let last_read = task.last_read();
         let announcements = task.announcements();
         tasks::spawn(task.run(inbox, notice, watch));
         let (confirmed, heartbeat) = watch::channel(None);
@@ -194,6 +197,7 @@ impl Claimed {
             steps,
             heartbeat,
             leases,
+            last_read,
         })
     }
 
@@ -268,7 +272,17 @@ impl Claimed {
     /// # Errors
     /// [`ClaimError::Command`] if PERSISTENT RESERVE IN fails.
     pub async fn look(&self) -> Result<View, ClaimError> {
-        look(&self.lun).await.map_err(ClaimError::Command)
+        let read = registrations::read_past_attentions(&self.lun).await.map_err(ClaimError::Command)?;
+        let view = View::of(&read);
+        self.last_read.set(read);
+        Ok(view)
+    }
+
+    /// The iSCSI name of the initiator that had `key` when this claim last read the registrations, as it does
+    /// before it reports a holder. `None` if the target did not report the name.
+    #[must_use]
+    pub fn name_of(&self, key: Key) -> Option<IscsiName> {
+        self.last_read.name_of(key)
     }
 
     /// Reads the registered keys from the target.

@@ -18,6 +18,7 @@ use super::doubt::{SuspendCause, Suspension, Suspensions};
 use super::execute::Run;
 use super::lease::{Leases, Silence};
 use super::metadata::Metadata;
+use super::registrations::LastRead;
 use super::space::Space;
 use crate::block::delivery::ClaimKind;
 use crate::block::{BlockDevice as _, Cause, Event as DeviceEvent, Lun, Roaming};
@@ -93,6 +94,7 @@ pub(super) struct Task {
     leaving: Option<(Option<NodeId>, Reply<()>)>,
     /// The replies to the state machine's pending fences, in the same order.
     fences: VecDeque<Reply<()>>,
+    last_read: LastRead,
 }
 
 impl Task {
@@ -122,6 +124,7 @@ impl Task {
             expected_generation: None,
             began: ("", Instant::now()),
             steps: Arc::default(),
+            last_read: LastRead::default(),
             renewed: false,
             draining: None,
             claiming: None,
@@ -138,6 +141,10 @@ impl Task {
 
     pub(super) fn announcements(&self) -> watch::Receiver<Vec<Announcement>> {
         self.announcements.subscribe()
+    }
+
+    pub(super) fn last_read(&self) -> LastRead {
+        self.last_read.clone()
     }
 
     pub(super) fn leases(&self) -> Arc<Leases> {
@@ -236,6 +243,7 @@ impl Task {
             lun: self.lun.clone(),
             path: (self.paths.clone(), self.machine.target_port()),
             metadata: self.metadata.clone(),
+            last_read: self.last_read.clone(),
             site: self.machine.record_site(),
             owned: self.machine.phase() == Phase::Owned,
             verifying: self.machine.phase() == Phase::Verifying && !self.machine.is_failing_over(),

@@ -162,7 +162,7 @@ pub fn refusal(command: &Command, error: &CommandError) -> Answer {
             let is_unsaved = matches!(command, Command::RegisterAndIgnore { .. })
                 && sense.as_ref().is_some_and(|sense| sense.asc == Asc::COMMUNICATION_FAILURE);
             let advice = if is_unsaved { format!(". {NO_APTPL}") } else { String::new() };
-            format!("{name} ended with {status:?}{why}{advice}")
+            format!("{name} ended with {status}{why}{advice}")
         }
         other => other.to_string(),
     })

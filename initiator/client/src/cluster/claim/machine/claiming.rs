@@ -128,8 +128,8 @@ impl Machine {
                 let reason = "the target rejected a claim command as unsupported".into();
                 self.withdraw(Failure::Command { reason });
             }
-            (step, answer) => {
-                let reason = format!("{step:?} was answered with {answer:?}");
+            (_, answer) => {
+                let reason = format!("a claim command ended with {answer}");
                 self.withdraw(Failure::Command { reason });
             }
         }

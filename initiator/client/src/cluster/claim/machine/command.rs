@@ -148,3 +148,23 @@ pub enum Answer {
     /// once [`super::Machine::connected`] is called.
     Unknown,
 }
+
+/// Completes "the command ended with".
+impl std::fmt::Display for Answer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Good => f.write_str("GOOD"),
+            Self::Capabilities(_) => f.write_str("a list of capabilities"),
+            Self::Status(_) => f.write_str("a list of registrations"),
+            Self::Block(_) => f.write_str("a block of data"),
+            Self::Occupied { by } => write!(f, "a last MiB that is occupied: {by}"),
+            Self::Conflict => f.write_str("RESERVATION CONFLICT"),
+            Self::Attention(asc) => write!(f, "the unit attention {asc:?}"),
+            Self::Miscompare => f.write_str("MISCOMPARE"),
+            Self::NotSupported => f.write_str("a refusal as unsupported"),
+            Self::InformationLost => f.write_str("PERSISTENT RESERVATION INFORMATION LOST"),
+            Self::Failed(reason) => write!(f, "a failure: {reason}"),
+            Self::Unknown => f.write_str("an unknown outcome"),
+        }
+    }
+}

@@ -34,7 +34,7 @@ impl Machine {
                 }
             }
             (_, Answer::Failed(reason)) => self.park_failed(reason),
-            (step, answer) => self.park_failed(format!("{step:?} was answered with {answer:?}")),
+            (_, answer) => self.park_failed(format!("a claim command ended with {answer}")),
         }
     }
 

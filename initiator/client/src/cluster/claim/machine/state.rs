@@ -93,6 +93,20 @@ pub enum Phase {
     Lost,
 }
 
+/// Completes "the claim is".
+impl std::fmt::Display for Phase {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Idle => "not held",
+            Self::Claiming => "being acquired",
+            Self::Owned => "held",
+            Self::Verifying => "being confirmed",
+            Self::Draining => "being given up",
+            Self::Lost => "lost",
+        })
+    }
+}
+
 /// The purpose of the outstanding command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {

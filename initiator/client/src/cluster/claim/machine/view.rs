@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use lunkeep_common::name::InitiatorPort;
+use lunkeep_common::name::{InitiatorPort, IscsiName};
 use lunkeep_common::scsi::persistent::{
     AnyTransportId, FullStatus, Key, ReadKeys, ReadReservation, Registrant, ReservationType, TransportId,
 };
@@ -35,6 +35,18 @@ impl Registrations {
     pub fn of_keys(read: ReadKeys, reservation: ReadReservation) -> Option<Self> {
         let kind = reservation.held.map(|held| held.kind).filter(|kind| kind.is_all_registrants())?;
         (read.generation == reservation.generation).then_some(Self::All { kind, keys: read.keys })
+    }
+
+    /// The iSCSI name of the initiator that has registered `key`, if the target has reported it.
+    #[must_use]
+    pub fn name_of(&self, key: Key) -> Option<&IscsiName> {
+        let Self::Each(status) = self else { return None };
+        let registrant = status.registrants.iter().find(|one| one.key == key)?;
+        match &registrant.transport_id {
+            AnyTransportId::Iscsi(TransportId::Port(port)) => Some(&port.name),
+            AnyTransportId::Iscsi(TransportId::Device(name)) => Some(name),
+            AnyTransportId::Other(_) => None,
+        }
     }
 }
 

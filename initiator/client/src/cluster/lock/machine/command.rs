@@ -70,6 +70,21 @@ pub enum Answer {
     Unknown,
 }
 
+/// Completes "the command ended with".
+impl std::fmt::Display for Answer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Good => f.write_str("GOOD"),
+            Self::Data(_) => f.write_str("blocks of data"),
+            Self::Miscompare => f.write_str("MISCOMPARE"),
+            Self::Keys(_) => f.write_str("a list of keys"),
+            Self::ShutOut => f.write_str("this node being fenced"),
+            Self::Failed(reason) => write!(f, "a failure: {reason}"),
+            Self::Unknown => f.write_str("an unknown outcome"),
+        }
+    }
+}
+
 /// A notification from the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {

@@ -92,7 +92,7 @@ impl Recovery {
                 Ok(()) => self.advance(events),
                 Err(error) => Progress::Failed(error.to_string()),
             },
-            (stage, answer) => Progress::Failed(format!("{stage:?} was answered with {answer:?}")),
+            (_, answer) => Progress::Failed(format!("a command of the recovery ended with {answer}")),
         }
     }
 

@@ -196,7 +196,7 @@ fn explain(answer: Answer) -> String {
         Answer::InformationLost => format!("its reservations are lost; {RELEASE} --force`"),
         Answer::NotSupported => "it rejects a command; use a LUN that supports COMPARE AND WRITE".into(),
         Answer::Failed(reason) => reason,
-        other => format!("it answers {other:?}"),
+        other => format!("a command ended with {other}"),
     }
 }
 

@@ -84,6 +84,42 @@ fn unanswered_ping_ends_session() {
 }
 
 #[test]
+fn first_large_transfer_on_a_silent_connection_is_stalled() {
+    let mut peer = Peer::new();
+    peer.submit(Transfer::Out(pattern(2048)));
+    peer.command();
+    assert_eq!(peer.session.stalled_transfer(), None, "the connection is not silent yet");
+    peer.tick(5).unwrap();
+    peer.tick(15).unwrap_err();
+    assert_eq!(peer.session.stalled_transfer(), Some(LargeTransfer::Write(2048)));
+}
+
+#[test]
+fn small_transfers_and_room_for_an_answer_are_not_stalled() {
+    for transfer in [Transfer::Out(pattern(512)), Transfer::In(65_535)] {
+        let mut peer = Peer::new();
+        peer.submit(transfer);
+        peer.command();
+        peer.tick(5).unwrap();
+        peer.tick(15).unwrap_err();
+        assert_eq!(peer.session.stalled_transfer(), None);
+    }
+}
+
+#[test]
+fn large_transfer_is_not_stalled_if_an_earlier_one_was_answered() {
+    let mut peer = Peer::with(SessionParameters { initial_r2t: true, ..parameters() });
+    peer.submit(Transfer::Out(pattern(2048)));
+    let first = peer.command().header.itt;
+    peer.respond(first, Status::Good, &[]);
+    peer.submit(Transfer::Out(pattern(2048)));
+    peer.command();
+    peer.tick(5).unwrap();
+    peer.tick(15).unwrap_err();
+    assert_eq!(peer.session.stalled_transfer(), None);
+}
+
+#[test]
 fn any_traffic_extends_ping_timeout() {
     let mut peer = Peer::new();
     peer.tick(5).unwrap();
