@@ -39,7 +39,7 @@ impl StorageBackend for Store {
     }
 }
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     Standby::open(std::env::args().nth(1).ok_or("usage: redb URL")?)?.run(&Stop::on_signals()?, |claim| {
         let database = Database::builder().create_with_backend(Store(claim.disks()[0].clone()))?;
         while !claim.wait_for_stop(Duration::from_millis(100)) {

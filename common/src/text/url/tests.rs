@@ -92,7 +92,7 @@ fn parse_errors_do_not_reveal_passwords() {
         ("iscsi://me:hunter2/t/0", "me:..."),
         ("iscsi://me:1/hunter2@host/0", "not of the form"),
         ("iscsi://me%a@hunter2 b/c/d@host", "not of the form"),
-        ("iscsi://iqn.2026-11.org:a:hunter2!@host/t/0", "--chap-user"),
+        ("iscsi://iqn.2026-11.org:a:hunter2!@host/t/0", "as the CHAP user"),
         ("iscsi://host?target_password=hunter2@host/t/0", "not of the form"),
     ] {
         let error = parse(url).unwrap_err().to_string();

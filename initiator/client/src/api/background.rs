@@ -77,10 +77,8 @@ impl Background {
     /// Blocks the calling thread until `future` is done.
     pub(super) fn block_on<F: Future>(&self, future: F) -> F::Output {
         if Handle::try_current().is_ok() {
-            // Tokio does not let a thread run two runtimes, so leave ours to the background thread. The caller's
-            // task cannot yield from here, and must therefore not run out of its budget.
-            let _context = self.runtime.enter();
-            return pollster::block_on(tokio::task::coop::unconstrained(future));
+            // Tokio does not let a thread run two runtimes.
+            return self.wait_for(future);
         }
         let mut future = pin!(future);
         // A call that is done at once runs no task, so it must not keep the background thread away.
@@ -94,6 +92,13 @@ impl Background {
         self.callers.count.fetch_add(1, Ordering::Relaxed);
         self.callers.arrived.notify_one();
         self.runtime.block_on(future)
+    }
+
+    /// Like [`Self::block_on`], but leaves running the runtime to other threads.
+    pub(super) fn wait_for<F: Future>(&self, future: F) -> F::Output {
+        let _context = self.runtime.enter();
+        // If the caller is a task, it cannot yield from here, and must therefore not run out of its budget.
+        pollster::block_on(tokio::task::coop::unconstrained(future))
     }
 }
 

@@ -100,7 +100,8 @@ impl Claim {
     /// before answering from memory. [`Standby::run`](super::Standby::run) does so by itself.
     ///
     /// The lease lasts for 90% of [`Options::standby_timeout`] from the last time that every target confirmed
-    /// the claim. One that has run out becomes valid again if the claim survives the outage.
+    /// the claim, but ends early if this node parks it. So call this each time, and do not keep the result. One that
+    /// has run out becomes valid again if the claim survives the outage.
     #[must_use]
     pub fn lease(&self) -> Lease {
         *self.lease_changes().borrow()
@@ -157,8 +158,8 @@ impl Claim {
     /// Reports that the service works, and promises the next report within `next_within`.
     ///
     /// If that report does not come, the claim is [lost](Self::lost) and its heartbeats stop, so that a standby
-    /// replaces a deadlocked service. The time begins again after an outage of the target. A service that never
-    /// reports is not watched.
+    /// replaces a deadlocked service. The time begins again after an outage of the target, and does not count at
+    /// shutdown. A service that never reports is not watched.
     pub fn report_healthy(&self, next_within: Duration) {
         self.held.lifecycle.report_healthy(next_within);
     }
@@ -167,8 +168,9 @@ impl Claim {
         &self.held.lifecycle
     }
 
+    /// Whether the claim has ended, or its monitor is about to end it.
     pub(super) fn has_ended(&self) -> bool {
-        self.held.end.borrow().is_some()
+        self.held.end.borrow().is_some() || self.held.lifecycle.is_given_up()
     }
 
     /// The disks' name in the log.
@@ -304,6 +306,10 @@ impl Held {
     pub(super) fn submit(&self, index: usize, io: Io) -> Answer {
         let Some(cause) = self.end.borrow().clone() else { return self.set.disks()[index].submit(io) };
         Box::pin(std::future::ready(Err(IoError { request: io.name(), outcome: Outcome::NotDone, cause })))
+    }
+
+    pub(super) fn give_up(&self, reason: String) {
+        self.lifecycle.give_up(reason);
     }
 
     pub(super) async fn close(&self) {

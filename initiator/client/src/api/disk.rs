@@ -181,6 +181,14 @@ impl Disk {
             // RESERVATION CONFLICT always means that this node has lost its claim. Report that now, even if
             // the claim's background task has not yet processed the conflict.
             (Backend::Claim(..), Cause::ReservationConflict) => Error::new(ErrorKind::ClaimLost, error),
+            // The request has waited for the whole path timeout. The claim's own timer may be a moment behind,
+            // but the service must find the claim lost when it sees this error.
+            (Backend::Claim(held, _), Cause::Lost(_))
+                if Error::from(error.clone()).kind() == ErrorKind::Unreachable =>
+            {
+                held.give_up(error.cause.to_string());
+                Error::new(ErrorKind::ClaimLost, error)
+            }
             _ => error.into(),
         }
     }

@@ -6,7 +6,7 @@ use std::{fmt, io};
 use lunkeep_common::scsi::Asc;
 
 use super::Owner;
-use super::login::LoginError;
+use super::login::{LoginError, STATE_VARIABLE};
 use super::open_set::SetError;
 use super::plain::PlainError;
 use crate::block::multipath::MultipathError;
@@ -109,7 +109,11 @@ impl fmt::Display for Error {
         if matches!(self.inner.downcast_ref(), Some(ClaimError::Failed(_))) {
             f.write_str("cannot claim the LUN: ")?;
         }
-        fmt::Display::fmt(&self.inner, f)
+        fmt::Display::fmt(&self.inner, f)?;
+        if matches!(self.inner.downcast_ref(), Some(LoginError::State(StateError::Io { .. }))) {
+            write!(f, "; choose a writable directory with `Options::state_dir` or {STATE_VARIABLE}")?;
+        }
+        Ok(())
     }
 }
 

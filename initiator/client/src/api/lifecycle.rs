@@ -8,14 +8,24 @@ use tokio::time::{Instant, sleep};
 
 use super::Status;
 
+/// A timer that is later than this shows that the process was paused.
+const OVERSLEEP_MAX: Duration = Duration::from_millis(500);
+
 #[derive(Debug, Default)]
 pub(super) struct Lifecycle {
     is_stop_requested: watch::Sender<bool>,
     /// Whether the service has ever asked about a stop. One that has not would never finish.
     is_stop_heeded: AtomicBool,
     health: watch::Sender<Option<Report>>,
-    /// Why the service counts as failed.
-    failure: watch::Sender<Option<String>>,
+    failure: watch::Sender<Option<Failure>>,
+}
+
+/// Why the claim is to be given up.
+#[derive(Clone, Debug)]
+struct Failure {
+    reason: String,
+    /// The fault is the service's, so this process should not stand by again.
+    is_fatal: bool,
 }
 
 /// The service's promise to report again.
@@ -54,23 +64,41 @@ impl Lifecycle {
         });
     }
 
-    /// Makes the claim's monitor give up the claim.
+    /// Makes the claim's monitor give up the claim, because the service hangs.
     pub(super) fn fail(&self, reason: String) {
-        self.failure.send_replace(Some(reason));
+        self.failure.send_replace(Some(Failure { reason, is_fatal: true }));
+    }
+
+    /// Makes the claim's monitor give up the claim, for a reason that is no fault of the service.
+    pub(super) fn give_up(&self, reason: String) {
+        self.failure.send_modify(|failure| {
+            failure.get_or_insert(Failure { reason, is_fatal: false });
+        });
     }
 
     pub(super) fn has_failed(&self) -> bool {
+        self.failure.borrow().as_ref().is_some_and(|failure| failure.is_fatal)
+    }
+
+    pub(super) fn is_given_up(&self) -> bool {
         self.failure.borrow().is_some()
     }
 
-    /// Waits until the service has failed, and returns the reason.
-    pub(super) async fn failed(&self, status: watch::Receiver<Status>) -> String {
+    /// Waits until the claim is to be given up, and returns the reason.
+    pub(super) async fn given_up(&self, status: watch::Receiver<Status>) -> String {
         let mut failure = self.failure.subscribe();
+        let watchdog = async {
+            tokio::select! {
+                limit = self.lapse(status) => limit,
+                // A service that is finishing has left its main loop. The stop timeout watches it.
+                () = self.stop_requested() => std::future::pending().await,
+            }
+        };
         tokio::select! {
-            limit = self.lapse(status) => self.fail(format!("the service has not reported its health for {limit:?}")),
+            limit = watchdog => self.fail(format!("the service has not reported its health for {limit:?}")),
             _ = failure.wait_for(Option::is_some) => {}
         }
-        self.failure.borrow().clone().unwrap_or_default()
+        self.failure.borrow().as_ref().map(|failure| failure.reason.clone()).unwrap_or_default()
     }
 
     /// Waits until a report is overdue, and returns the time that the service had promised.
@@ -92,10 +120,15 @@ impl Lifecycle {
                     return report.next_within;
                 }
             }
+            let asleep_since = Instant::now();
             tokio::select! {
                 () = sleep(left) => {}
                 Ok(()) = status.changed() => {}
                 Ok(()) = health.changed() => {}
+            }
+            // The service could not report while the whole process was paused.
+            if asleep_since.elapsed() > left.saturating_add(OVERSLEEP_MAX) {
+                usable_since = None;
             }
         }
     }

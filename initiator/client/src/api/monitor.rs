@@ -36,7 +36,7 @@ impl Monitor {
             });
         let reason = tokio::select! {
             ended = try_join_all(losses) => ended.err(),
-            reason = lifecycle.failed(set.status()) => Some(reason),
+            reason = lifecycle.given_up(set.status()) => Some(reason),
             never = log_lease(&set) => never,
         };
         let Some(reason) = reason else {

@@ -2,8 +2,10 @@
 
 use std::fmt;
 
+use lunkeep_common::claim_format::named_after;
 use lunkeep_common::scsi::persistent::Key;
 
+use crate::cluster::claim::Claimed;
 use crate::cluster::keys::{ClaimKey, EvictionProof, Evidence, who};
 
 /// Another node's claim on a LUN, from [`Error::owner`](super::Error::owner) or
@@ -38,6 +40,14 @@ impl Owner {
     #[must_use]
     pub const fn key(&self) -> u64 {
         self.0.0
+    }
+
+    /// Describes this owner of `disk` by its name, if the target has reported that.
+    pub(super) fn on(self, disk: &Claimed) -> String {
+        match disk.name_of(self.0) {
+            Some(name) => named_after(Some(&name), self.0, ClaimKey::of(self.0)),
+            None => self.to_string(),
+        }
     }
 
     pub(super) fn departure(self) -> EvictionProof {

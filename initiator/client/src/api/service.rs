@@ -31,9 +31,20 @@ impl Service {
     /// Connects to the disks that the environment names.
     pub async fn from_env() -> Result<Self, Error> {
         require_runtime()?;
-        let epoch = env::var("LUNKEEP_EPOCH").ok().and_then(|epoch| epoch.parse().ok());
+        let Some(socket) = env::var_os("NBD_SOCKET") else {
+            let message =
+                "this program was given no disks; run it with `lunkeep-initiator claim URL -- PROGRAM`";
+            return Err(Error::new(ErrorKind::NotFound, message));
+        };
+        let mut disks = claimed_disks();
+        let mut epoch = env::var("LUNKEEP_EPOCH").ok().and_then(|epoch| epoch.parse().ok());
+        // `lock` and `attach` set only NBD_SOCKET. The other variables may be those of a claim around them.
+        if disks.first().is_none_or(|first| first.socket != socket) {
+            disks = vec![GivenDisk { name: "0".to_owned(), socket }];
+            epoch = None;
+        }
         let mut service = Self { names: Vec::new(), disks: Vec::new(), epoch };
-        for given in given_disks()? {
+        for given in disks {
             let remote = connect(&given).await.map_err(|error| {
                 let message = format!("cannot reach the disk at {}: {error}", given.socket.display());
                 Error::new(ErrorKind::Unreachable, message)
@@ -71,21 +82,13 @@ impl Service {
     }
 }
 
-fn given_disks() -> Result<Vec<GivenDisk>, Error> {
-    let Some(first_socket) = env::var_os("NBD_SOCKET") else {
-        let message = "this program was given no disks; run it with `lunkeep-initiator claim URL -- PROGRAM`";
-        return Err(Error::new(ErrorKind::NotFound, message));
-    };
+fn claimed_disks() -> Vec<GivenDisk> {
     let mut disks = Vec::new();
     for name in env::var("LUNKEEP_LUNS").unwrap_or_default().split_whitespace() {
         let socket = env::var_os(format!("NBD_SOCKET_{name}")).unwrap_or_default();
         disks.push(GivenDisk { name: name.to_owned(), socket });
     }
-    // `lock` and `attach` set only NBD_SOCKET. LUNKEEP_LUNS may be that of a claim around them.
-    if disks.first().is_none_or(|first| first.socket != first_socket) {
-        disks = vec![GivenDisk { name: "0".to_owned(), socket: first_socket }];
-    }
-    Ok(disks)
+    disks
 }
 
 async fn connect(given: &GivenDisk) -> std::io::Result<Remote> {

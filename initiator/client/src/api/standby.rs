@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use super::error::require_runtime;
 use super::open_set::OpenSet;
 use super::{Claim, Error, ErrorKind, Options, Owner, Status};
-use crate::cluster::claim::driver::StandbyEvent;
+use crate::cluster::claim::driver::{Claimed, StandbyEvent};
 
 /// A node that is logged in to one or more LUNs and ready to take them over.
 ///
@@ -54,7 +54,7 @@ impl Standby {
         require_runtime()?;
         let attempt = async {
             let standing_by = self.set.stand_by(self.options.standby_timeout, |index, event| {
-                log_event(self.set.name_of(index), event);
+                log_event(self.set.name_of(index), &self.set.disks()[index], event);
             });
             Ok(standing_by.await?)
         };
@@ -69,7 +69,8 @@ impl Standby {
     /// themselves. To give way to another node and stand by again, `serve` can park the claim.
     ///
     /// When `stop` completes, so does [`Claim::stopping`]. A service that watches for that has
-    /// [`Options::stop_timeout`] to finish its work and return. Any other service is dropped at once.
+    /// [`Options::stop_timeout`] to finish its work and return, or else `run` fails with
+    /// [`ErrorKind::TimedOut`]. Any other service is dropped at once.
     ///
     /// If the service misses a [health report](Claim::report_healthy), `run` fails with
     /// [`ErrorKind::ClaimLost`]. It does not stand by again, because the deadlock may well outlast the service.
@@ -88,15 +89,15 @@ impl Standby {
             };
             let stopped = async {
                 stop.as_mut().await;
-                let_finish(&claim, rounds.stop_timeout()).await;
+                let_finish(&claim, rounds.stop_timeout()).await
             };
             let served = tokio::select! {
                 biased;
                 _ = claim.lost() => Ok(()),
-                () = stopped => Ok(()),
+                finished = stopped => finished.map_err(E::from),
                 served = while_leased(&claim, async { serve(claim.clone()).await }) => served,
             };
-            if let ControlFlow::Break(result) = end_round(&claim, served).await {
+            if let ControlFlow::Break(result) = rounds.end(&claim, served).await {
                 return result;
             }
         }
@@ -108,16 +109,22 @@ pub(super) struct Rounds {
     first: Option<Standby>,
     options: Options,
     status: watch::Sender<Status>,
+    /// The service has given up the last claim by itself.
+    gives_way: bool,
 }
 
 impl Rounds {
     pub(super) fn new(standby: Standby) -> Self {
         let options = standby.options.clone().wait_for_target(Duration::MAX);
         let status = standby.status.clone();
-        Self { first: Some(standby), options, status }
+        Self { first: Some(standby), options, status, gives_way: false }
     }
 
     pub(super) async fn next_claim(&mut self) -> Result<Claim, Error> {
+        if self.gives_way {
+            // Other standbys notice a parked disk within a fraction of this time. This node would beat them.
+            sleep(self.options.standby_timeout.max(Claimed::STANDBY_TIMEOUT)).await;
+        }
         let standby = match self.first.take() {
             Some(standby) => standby,
             None => self.options.standby_with(self.status.clone()).await?,
@@ -128,44 +135,56 @@ impl Rounds {
     pub(super) const fn stop_timeout(&self) -> Duration {
         self.options.stop_timeout
     }
-}
 
-/// Gives up the claim of a service that has ended with `served`. Breaks with the daemon's result, or continues
-/// if the daemon is to stand by again.
-pub(super) async fn end_round<E: From<Error>>(
-    claim: &Claim,
-    served: Result<(), E>,
-) -> ControlFlow<Result<(), E>> {
-    let had_ended = claim.has_ended();
-    let left = if had_ended { Err(claim.lost().await) } else { claim.park().await };
-    claim.close().await;
-    let is_last = claim.lifecycle().is_stop_requested() || claim.lifecycle().has_failed();
-    let Err(error) = left else {
-        return ControlFlow::Break(served);
-    };
-    // A request of the service can fail from the loss of the claim before `lost` reports it.
-    let is_replaced = error.kind() == ErrorKind::ClaimLost && served.is_err();
-    if (had_ended || is_replaced) && !is_last {
-        return ControlFlow::Continue(());
+    /// Gives up the claim of a service that has ended with `served`. Breaks with the daemon's result, or continues
+    /// if the daemon is to stand by again.
+    pub(super) async fn end<E: From<Error>>(
+        &mut self,
+        claim: &Claim,
+        served: Result<(), E>,
+    ) -> ControlFlow<Result<(), E>> {
+        let had_ended = claim.has_ended();
+        let left = if had_ended { Err(claim.lost().await) } else { claim.park().await };
+        claim.close().await;
+        let Err(error) = left else {
+            return ControlFlow::Break(served);
+        };
+        let is_last = claim.lifecycle().is_stop_requested() || claim.lifecycle().has_failed();
+        // A request of the service can fail from the loss of the claim before `lost` reports it.
+        let is_replaced = error.kind() == ErrorKind::ClaimLost && served.is_err();
+        self.gives_way = had_ended && error.kind() == ErrorKind::Closed;
+        if (had_ended || is_replaced) && !is_last {
+            return ControlFlow::Continue(());
+        }
+        ControlFlow::Break(if self.gives_way { served } else { served.and(Err(error.into())) })
     }
-    let has_left_by_itself = had_ended && error.kind() == ErrorKind::Closed;
-    ControlFlow::Break(if has_left_by_itself { served } else { served.and(Err(error.into())) })
 }
 
-/// Asks the service to stop, and waits for as long as it may go on.
-async fn let_finish(claim: &Claim, limit: Duration) {
+/// Asks the service to stop, and waits for as long as it may go on. Fails if it watches for that and has not returned.
+async fn let_finish(claim: &Claim, limit: Duration) -> Result<(), Error> {
+    request_stop(claim);
+    if !claim.lifecycle().is_stop_heeded() {
+        return Ok(());
+    }
+    sleep(limit).await;
+    warn!(disk = claim.name(), "the service has not finished within {limit:?}, so it is dropped");
+    Err(overdue(limit))
+}
+
+pub(super) fn request_stop(claim: &Claim) {
     info!(disk = claim.name(), "stopping the service");
     claim.lifecycle().request_stop();
-    if claim.lifecycle().is_stop_heeded() {
-        sleep(limit).await;
-        warn!(disk = claim.name(), "the service has not finished within {limit:?}, so it is dropped");
-    }
 }
 
-fn log_event(disk: &str, event: StandbyEvent) {
+/// The error of a daemon whose service should have returned within `limit`.
+pub(super) fn overdue(limit: Duration) -> Error {
+    Error::new(ErrorKind::TimedOut, format!("the service has not finished within {limit:?}"))
+}
+
+fn log_event(disk: &str, claimed: &Claimed, event: StandbyEvent) {
     match event {
         StandbyEvent::Waiting { holder, replaceable } => {
-            let owner = holder.map_or(Owner::ALL, Owner);
+            let owner = holder.map_or(Owner::ALL, Owner).on(claimed);
             if replaceable {
                 info!(disk, %owner, "standing by");
             } else {
@@ -174,7 +193,7 @@ fn log_event(disk: &str, event: StandbyEvent) {
             }
         }
         StandbyEvent::TakingOver { owner } => {
-            info!(disk, owner = %Owner(owner), reason = "its heartbeats have stopped", "taking over");
+            info!(disk, owner = %Owner(owner).on(claimed), reason = "its heartbeats have stopped", "taking over");
         }
     }
 }

@@ -5,25 +5,20 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
-use lunkeep_common::name::{InitiatorPort, IscsiName};
-use lunkeep_common::scsi::persistent::{AnyTransportId, Key, TransportId};
+use lunkeep_common::name::IscsiName;
+use lunkeep_common::scsi::persistent::Key;
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
 use super::Owner;
 use super::background::Background;
 use crate::block::BlockDevice as _;
 use crate::cluster::claim::driver::Claimed;
 use crate::cluster::claim::{Event, Failure, Lease, Phase};
-use crate::iscsi::commands::PersistentReadFullStatus;
 use crate::tasks;
-
-/// The timeout for reading an owner's name. Another node's LUN reset can abort the read without a response.
-const NAME_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a [`Claim`](super::Claim) or a [`Standby`](super::Standby). It is the default once they are
 /// closed.
@@ -44,6 +39,30 @@ pub struct Status {
     pub leased: bool,
     /// Every disk's target answers.
     pub reachable: bool,
+    lease: UnwatchedLease,
+}
+
+/// A lease is renewed ten times a second, which must not count as a change of the status.
+#[derive(Clone, Copy, Debug, Default)]
+struct UnwatchedLease(Option<Lease>);
+
+impl PartialEq for UnwatchedLease {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for UnwatchedLease {}
+
+impl Status {
+    /// Whether this node is the owner at this instant, by the clock.
+    ///
+    /// The fields are as they were last published. That is current when `status()` returns. But in a receiver that
+    /// you keep, they can be a moment behind after the process was paused, just when a successor may have started.
+    #[must_use]
+    pub fn is_owned_now(&self) -> bool {
+        self.owned && self.lease.0.is_some_and(Lease::is_valid)
+    }
 }
 
 /// Publishes the status and the lease of a set of disks until it is closed or dropped.
@@ -92,6 +111,7 @@ impl Tracker {
     }
 
     pub(super) fn status(&self) -> watch::Receiver<Status> {
+        self.refresh();
         self.shared.status.subscribe()
     }
 
@@ -144,6 +164,7 @@ impl Shared {
             owner_name: owner.and_then(|(_, name)| name),
             paused: held && claims.iter().any(|claim| claim.phase == Phase::Verifying),
             leased: owned,
+            lease: UnwatchedLease(Some(lease)),
             reachable: self.disks.iter().all(|disk| disk.lun().session().is_some()),
         };
         (status, lease)
@@ -177,7 +198,7 @@ async fn follow(shared: Arc<Shared>, disk: Claimed, mut events: broadcast::Recei
                 Ok(Event::Failed(Failure::Busy { holder })) => {
                     let key = holder.unwrap_or(Owner::ALL.0);
                     if shared.state.lock().other.as_ref().is_none_or(|(known, _)| *known != key) {
-                        let name = name_of(&disk, key).await;
+                        let name = disk.name_of(key).map(|name| name.to_string());
                         shared.update(|state| state.other = Some((key, name)));
                     }
                 }
@@ -187,15 +208,4 @@ async fn follow(shared: Arc<Shared>, disk: Claimed, mut events: broadcast::Recei
         }
     }
     shared.update(|state| state.closed = true);
-}
-
-/// The name of the initiator that has registered `key`.
-async fn name_of(disk: &Claimed, key: Key) -> Option<String> {
-    let status = timeout(NAME_TIMEOUT, disk.lun().run(&PersistentReadFullStatus)).await.ok()?.ok()?;
-    match status.registrants.into_iter().find(|one| one.key == key)?.transport_id {
-        AnyTransportId::Iscsi(TransportId::Port(InitiatorPort { name, .. }) | TransportId::Device(name)) => {
-            Some(name.to_string())
-        }
-        AnyTransportId::Other(_) => None,
-    }
 }

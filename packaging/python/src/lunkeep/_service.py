@@ -25,6 +25,7 @@ class Service:
         # `lock` and `attach` set only NBD_SOCKET. LUNKEEP_LUNS may be that of a claim around them.
         if next(iter(paths.values()), None) != os.environ["NBD_SOCKET"]:
             paths = {"0": os.environ["NBD_SOCKET"]}
+            epoch = None
         self._named = {
             name: BlockDevice(Export(path or "", f"disk {name.lower()}", is_claimed=epoch is not None))
             for name, path in paths.items()

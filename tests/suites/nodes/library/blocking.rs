@@ -12,6 +12,8 @@ use tokio::runtime::Builder;
 
 use crate::library::Lab;
 
+const SHORT: Duration = Duration::from_millis(100);
+
 #[test]
 fn heartbeats_go_on_while_the_program_does_nothing_or_only_fails() {
     let lab = Lab::start();
@@ -93,6 +95,19 @@ fn status_stops_saying_owned_while_the_runtime_is_idle_or_gone() {
     }
 }
 
+/// A copy of the status stands for a receiver that no thread has updated yet, as after SIGSTOP.
+#[test]
+fn status_that_nobody_updates_still_knows_when_its_lease_ends() {
+    let lab = Lab::start();
+    let claim = Standby::open(lab.node(1)).unwrap().wait().unwrap();
+    let mut status = claim.status().borrow().clone();
+    wait_until("the node owns the disk", || {
+        status = claim.status().borrow().clone();
+        status.is_owned_now()
+    });
+    wait_until("that lease has ended", || !status.is_owned_now());
+}
+
 #[test]
 fn daemon_stands_by_again_after_a_fence_and_finishes_its_work_at_shutdown() {
     let lab = Lab::start();
@@ -101,7 +116,7 @@ fn daemon_stands_by_again_after_a_fence_and_finishes_its_work_at_shutdown() {
     let standby = Standby::open(lab.node(1)).unwrap();
     let daemon_stop = stop.clone();
     let daemon = thread::spawn(move || {
-        standby.run(&daemon_stop, |claim| {
+        standby.run(&daemon_stop, move |claim| {
             started.send(claim.epoch()).unwrap();
             while !claim.wait_for_stop(TIMEOUT) {}
             claim.write_all_at(&claim.epoch().to_le_bytes(), 0)
@@ -120,22 +135,62 @@ fn daemon_stands_by_again_after_a_fence_and_finishes_its_work_at_shutdown() {
 }
 
 #[test]
-fn service_that_hangs_is_replaced() {
-    for hangs_at_shutdown in [false, true] {
+fn service_that_hangs_is_replaced_and_does_not_hold_up_the_daemon() {
+    for (hangs_at_shutdown, kind) in [(false, ErrorKind::ClaimLost), (true, ErrorKind::TimedOut)] {
         let lab = Lab::start();
         let stop = Stop::new();
-        let standby = Standby::open(lab.node(1).stop_timeout(Duration::from_millis(100))).unwrap();
-        let result = standby.run(&stop, |claim| {
+        let service_stop = stop.clone();
+        let (_lock, deadlock) = mpsc::channel::<()>();
+        let standby = Standby::open(lab.node(1).stop_timeout(SHORT)).unwrap();
+        let result = standby.run(&stop, move |claim| {
             if hangs_at_shutdown {
-                stop.request();
+                service_stop.request();
             } else {
-                claim.report_healthy(Duration::from_millis(100));
+                claim.report_healthy(SHORT);
             }
-            // To its own claim, a service that waits for its successor has hung.
-            let successor = Standby::open(lab.node(2))?.wait()?;
-            assert!(!claim.lease().is_valid() && claim.write_all_at(b"a", 0).is_err());
-            successor.park()
+            deadlock.recv().unwrap_err();
+            Ok(())
         });
-        assert_eq!(result.map_err(|error: Error| error.kind()), Err(ErrorKind::ClaimLost));
+        assert_eq!(result.map_err(|error: Error| error.kind()), Err(kind));
+        assert_eq!(Standby::open(lab.node(2)).unwrap().wait().unwrap().epoch(), 2);
+    }
+}
+
+#[test]
+fn daemon_stands_by_again_when_its_write_outlasts_an_outage() {
+    let mut lab = Lab::start();
+    let (report, reports) = mpsc::channel();
+    let standby = Standby::open(lab.node(1).path_timeout(10 * SHORT)).unwrap();
+    let stop = Stop::new();
+    let daemon_stop = stop.clone();
+    let daemon = thread::spawn(move || {
+        standby.run(&daemon_stop, move |claim| {
+            report.send("started").unwrap();
+            let mut written = Ok(());
+            while written.is_ok() && !claim.is_stopping() {
+                written = claim.write_durable_at(&[1; 512], 0);
+            }
+            report.send("ended").unwrap();
+            written
+        })
+    });
+    assert_eq!(reports.recv_timeout(TIMEOUT), Ok("started"));
+    for _ in 0..2 {
+        lab.target.stop().unwrap();
+        assert_eq!(reports.recv_timeout(TIMEOUT), Ok("ended"));
+        lab.target.restart().unwrap();
+        assert_eq!(reports.recv_timeout(TIMEOUT), Ok("started"));
+    }
+    stop.request();
+    daemon.join().unwrap().unwrap();
+}
+
+#[test]
+fn crash_test_can_cut_the_power_many_times_in_a_row() {
+    let lab = Lab::start();
+    let disk = Disk::open(lab.node(1)).unwrap();
+    for round in 0..20 {
+        lab.target.cut_power().unwrap();
+        disk.write_durable_at(&[round; 512], 0).unwrap();
     }
 }

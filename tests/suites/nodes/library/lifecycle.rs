@@ -20,7 +20,9 @@ async fn service_finishes_its_work_before_the_disk_is_parked() {
     let run = lab.node(1).standby().await.unwrap().run(started.notified(), async |claim: Claim| {
         started.notify_one();
         claim.stopping().await;
-        sleep(SHORT).await;
+        // The shutdown has its own time limit.
+        claim.report_healthy(SHORT);
+        sleep(3 * SHORT).await;
         assert_eq!(lab.node(2).acquire().await.unwrap_err().kind(), ErrorKind::Busy);
         claim.write(0, &b"done"[..]).await
     });
@@ -39,9 +41,27 @@ async fn shutdown_waits_only_for_a_service_that_watches_for_it_and_not_for_ever(
             started.notify_one();
             pending::<Result<(), Error>>().await
         });
-        timeout(TIMEOUT, run).await.unwrap().unwrap();
+        let error = timeout(TIMEOUT, run).await.unwrap().err();
+        assert_eq!(error.map(|error| error.kind()), watches.then_some(ErrorKind::TimedOut));
         lab.node(2).acquire().await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn service_that_parks_gives_way_to_another_node() {
+    let lab = Lab::start();
+    let parked = Notify::new();
+    let standby = lab.node(1).standby_timeout(100 * TIMEOUT).standby().await.unwrap();
+    let successor = async {
+        parked.notified().await;
+        sleep(5 * SHORT).await;
+        assert_eq!(lab.node(2).standby().await.unwrap().wait().await.unwrap().epoch(), 2);
+    };
+    let run = standby.run(successor, async |claim: Claim| {
+        parked.notify_one();
+        claim.park().await
+    });
+    timeout(TIMEOUT, run).await.unwrap().unwrap();
 }
 
 #[tokio::test]

@@ -45,8 +45,9 @@ pub fn discover(options: &Options) -> Result<Vec<DiscoveredTarget>, Error> {
 /// Each disk, claim or standby that is opened gets its own runtime, so that a slow login or a busy disk cannot
 /// delay the heartbeats of another.
 fn start_background() -> Result<Arc<Background>, Error> {
-    let background = Background::start().map_err(|error| {
-        Error::new(ErrorKind::Local, format!("cannot start the library's thread: {error}"))
-    })?;
-    Ok(Arc::new(background))
+    Ok(Arc::new(Background::start().map_err(thread_error)?))
+}
+
+fn thread_error(error: std::io::Error) -> Error {
+    Error::new(ErrorKind::Local, format!("cannot start a thread: {error}"))
 }

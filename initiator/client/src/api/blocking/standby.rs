@@ -1,17 +1,17 @@
 //! A standby, and the loop of a failover daemon, for blocking programs.
 
 use std::ops::ControlFlow;
+use std::panic::resume_unwind;
 use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
-use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
-use tracing::info;
 
-use super::{Claim, Stop, start_background};
+use super::{Claim, Stop, start_background, thread_error};
 use crate::api::background::Background;
-use crate::api::standby::{Rounds, end_round};
+use crate::api::standby::{Rounds, overdue, request_stop};
 use crate::api::{self, Error, Options, Status};
 
 /// A node that is logged in to one or more LUNs and ready to take them over.
@@ -44,20 +44,21 @@ impl Standby {
         Ok(Claim::wrap(claim, self.background))
     }
 
-    /// Runs a failover daemon: waits for the LUNs, calls `serve` on this thread, and stands by again whenever the
-    /// claim is lost. When `stop` is requested or `serve` returns, it parks the claim and returns the first error.
+    /// Runs a failover daemon: waits for the LUNs, calls `serve`, and stands by again whenever the claim is lost.
+    /// When `stop` is requested or `serve` returns, it parks the claim and returns the first error.
     ///
     /// `serve` must return once [`Claim::is_stopping`] is true or its I/O fails. A thread cannot be paused or
     /// dropped as a future can, so it may still run when its successor starts. None of its writes lands then, but
     /// it must check [`Claim::lease`] before it acts as the owner in any other way.
     ///
-    /// If `serve` misses a [health report](Claim::report_healthy), or outlasts [`Options::stop_timeout`], the
-    /// claim ends as in a crash and a standby takes over. `run` fails once `serve` has returned.
-    pub fn run<E: From<Error>>(
-        self,
-        stop: &Stop,
-        mut serve: impl FnMut(Claim) -> Result<(), E>,
-    ) -> Result<(), E> {
+    /// `serve` runs on a thread of its own, so that `run` can return without it. That happens, with an error, if
+    /// it misses a [health report](Claim::report_healthy), or does not return within [`Options::stop_timeout`]
+    /// when it should. The claim then ends as in a crash, and a standby takes over.
+    pub fn run<E, S>(self, stop: &Stop, mut serve: S) -> Result<(), E>
+    where
+        S: FnMut(Claim) -> Result<(), E> + Send + 'static,
+        E: From<Error> + Send + 'static,
+    {
         let background = self.background;
         let mut rounds = Rounds::new(self.standby);
         loop {
@@ -69,28 +70,42 @@ impl Standby {
                 }
             })?;
             let Some(claim) = claim else { return Ok(()) };
-            // Dropping the set ends the task, also if `serve` panics.
-            let mut stopper = JoinSet::new();
-            stopper.spawn_on(pass_on(stop, &claim, rounds.stop_timeout()), background.handle());
-            let served = serve(Claim::wrap(claim.clone(), background.clone()));
-            drop(stopper);
-            if let ControlFlow::Break(result) = background.block_on(end_round(&claim, served)) {
+            let (running, returned) = oneshot::channel::<()>();
+            let own_claim = Claim::wrap(claim.clone(), background.clone());
+            let service = thread::Builder::new().name("service".into()).spawn(move || {
+                let _running = running;
+                let served = serve(own_claim);
+                (serve, served)
+            });
+            let service = service.map_err(thread_error)?;
+            // The service's own calls are faster if they run the runtime themselves.
+            background.wait_for(async {
+                tokio::select! {
+                    _ = returned => Ok(()),
+                    error = hung(stop, &claim, rounds.stop_timeout()) => Err(error),
+                }
+            })?;
+            let (returned_serve, served) = service.join().unwrap_or_else(|panic| resume_unwind(panic));
+            serve = returned_serve;
+            if let ControlFlow::Break(result) = background.block_on(rounds.end(&claim, served)) {
                 return result;
             }
         }
     }
 }
 
-/// Passes a request to stop on to the service, and ends its claim if it takes longer than `limit`.
-fn pass_on(stop: &Stop, claim: &api::Claim, limit: Duration) -> impl Future<Output = ()> + use<> {
-    let stop = stop.clone();
-    let lifecycle = claim.lifecycle().clone();
-    let disk = claim.name().to_owned();
-    async move {
-        stop.requested().await;
-        info!(disk, "stopping the service");
-        lifecycle.request_stop();
-        sleep(limit).await;
-        lifecycle.fail(format!("the service has not finished within {limit:?} of the request to stop"));
+/// Passes a request to stop on to the service. Completes, after the claim has ended, if the service must be
+/// considered hung.
+async fn hung(stop: &Stop, claim: &api::Claim, limit: Duration) -> Error {
+    tokio::select! {
+        () = stop.requested() => request_stop(claim),
+        error = claim.lost() => if claim.lifecycle().has_failed() {
+            return error;
+        },
     }
+    sleep(limit).await;
+    let error = overdue(limit);
+    claim.lifecycle().fail(error.to_string());
+    claim.lost().await;
+    error
 }

@@ -122,7 +122,7 @@ fn errors_give_position_and_advice() {
         (group("").replace("iscsi://", "http://"), "not of the form iscsi://"),
         (group("").replace("10.0.0.9", "me%secret@10.0.0.9"), "secrets are not allowed in this file"),
         (group("").replace("10.0.0.9", "me:secret@10.0.0.9"), "contains a colon as `user`"),
-        (group("").replace("10.0.0.9", "iqn.2026-11.org:a:secret!@10.0.0.9"), "`user` in a node"),
+        (group("").replace("10.0.0.9", "iqn.2026-11.org:a:secret!@10.0.0.9"), "as the CHAP user"),
         (group("").replace("10.0.0.9", "me@10.0.0.9"), "CHAP needs a `user` and a `secret_file`"),
         (format!("{}[[group]]\nname = \"h\"\n{LUN}\n", group("")), "group \"g\" has this LUN already"),
         (
