@@ -1,7 +1,6 @@
 //! The accept loop shared by the control socket and the TCP listener.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::connection::{self, Gate, Stream};
 use super::slot::{ConnectionPools, ConnectionSlot};
+use super::user::Client;
 use crate::manager::state::Manager;
 
 /// Delay after a failed accept, as when the host is out of descriptors or memory.
@@ -21,8 +21,8 @@ pub(super) trait Listener {
     const NAME: &'static str;
     type Stream: Stream + 'static;
 
-    /// Accepts a connection, with the peer's address if it has one.
-    fn next(&self) -> impl Future<Output = io::Result<(Self::Stream, Option<SocketAddr>)>> + Send;
+    /// Accepts a connection, and says who has made it.
+    fn next(&self) -> impl Future<Output = io::Result<(Self::Stream, Client)>> + Send;
 
     /// Whether the peer is this process.
     fn is_own(_stream: &Self::Stream) -> bool {
@@ -34,11 +34,12 @@ impl Listener for UnixListener {
     const NAME: &'static str = "control socket";
     type Stream = UnixStream;
 
-    async fn next(&self) -> io::Result<(UnixStream, Option<SocketAddr>)> {
+    async fn next(&self) -> io::Result<(UnixStream, Client)> {
         let (stream, _) = self.accept().await?;
         // Lets the server send a backup's data while the client writes. The kernel may grant less.
         drop(socket2::SockRef::from(&stream).set_send_buffer_size(4 << 20));
-        Ok((stream, None))
+        let client = Client::local(&stream);
+        Ok((stream, client))
     }
 
     fn is_own(stream: &UnixStream) -> bool {
@@ -51,8 +52,8 @@ impl Listener for TcpListener {
     const NAME: &'static str = "web";
     type Stream = TcpStream;
 
-    async fn next(&self) -> io::Result<(TcpStream, Option<SocketAddr>)> {
-        self.accept().await.map(|(stream, peer)| (stream, Some(peer)))
+    async fn next(&self) -> io::Result<(TcpStream, Client)> {
+        self.accept().await.map(|(stream, peer)| (stream, Client::Remote(peer)))
     }
 }
 
@@ -73,14 +74,14 @@ pub(super) async fn accept<D: Listener>(
             accepted = listener.next() => accepted,
         };
         match accepted {
-            Ok((stream, peer)) => {
+            Ok((stream, client)) => {
                 failing = false;
                 // In `tgtd` mode, stop other processes from changing the settings that `tgtadm` manages.
                 // Exempt connections from this process, which executes `tgtadm` calls through its own control
                 // socket.
                 let is_guest = manager.configuration.running().is_tgtd && !D::is_own(&stream);
                 let (manager, gate) = (manager.clone(), if is_guest { gate.beside_tgtadm() } else { gate });
-                let slot = Arc::new(ConnectionSlot::enter(&pools, peer));
+                let slot = Arc::new(ConnectionSlot::enter(&pools, client));
                 connection::spawn(Box::new(stream), manager, gate, slot);
             }
             Err(error) => {

@@ -1,7 +1,6 @@
 //! Serves one HTTP/1.1 connection to the control interface, over either transport.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +26,7 @@ use super::pages::{Content, PAGES, Page};
 use super::request::Input;
 use super::routes::{Answer, BACKUPS, ROUTES, Route, STOP, TRACE};
 use super::slot::ConnectionSlot;
+use super::user::Client;
 use crate::limits::CONTROL_BODY_LEN_MAX;
 use crate::manager::backup::session;
 use crate::manager::locks;
@@ -34,6 +34,7 @@ use crate::manager::refusal::ApiError;
 use crate::manager::state::Manager;
 use crate::refusal::{Code, Refusal};
 use crate::tasks;
+use crate::telemetry::events::on_behalf_of;
 use crate::volume::backup::model::CaptureRequest;
 use crate::volume::backup::wire;
 
@@ -42,13 +43,14 @@ const HEADER_TIME: Duration = Duration::from_secs(10);
 /// Time allowed for the request body.
 const BODY_TIME: Duration = Duration::from_secs(10);
 /// The path prefixes to which a client with [`Rights::Operate`] may POST.
-const OPERATIONS: [&str; 7] = [
+const OPERATIONS: [&str; 8] = [
     BACKUPS,
     "/v1/connections/",
     "/v1/drain",
     "/v1/faults",
     "/v1/luns/grow",
     "/v1/luns/limit",
+    "/v1/reservations/",
     "/v1/sessions/",
 ];
 
@@ -190,11 +192,11 @@ async fn answer_to(
     if matches!(rights, Rights::Public | Rights::Read) && (is_change || path == TRACE) {
         return Err(ApiError::forbidden("this token is read-only"));
     }
-    if slot.peer.is_some() && path.starts_with(BACKUPS) {
+    if slot.client.address().is_some() && path.starts_with(BACKUPS) {
         return Err(ApiError::forbidden("backups are made through the control socket"));
     }
     if path == STOP {
-        if slot.peer.is_some() {
+        if slot.client.address().is_some() {
             return Err(ApiError::forbidden("the server can be stopped only through the control socket"));
         }
         slot.awaited.get_or_init(|| manager.stop.awaited());
@@ -213,7 +215,7 @@ async fn answer_to(
     let capture = capture.transpose()?;
     let mut handler = (route.start)(manager, input)?;
     if is_change {
-        handler = Box::pin(change(route.path, handler, request, slot.peer));
+        handler = Box::pin(change(route.path, handler, request, slot.client));
     }
     if let Some(user) = user.filter(|_| is_change) {
         // Protect the connection from eviction while it waits for the result of a mutating request.
@@ -272,17 +274,13 @@ fn redacted(request: &Value) -> Value {
 }
 
 /// Runs the handler of a mutating request, and logs the request and its outcome.
-async fn change(
-    path: &str,
-    handler: Answer,
-    request: Value,
-    peer: Option<SocketAddr>,
-) -> Result<Value, ApiError> {
-    let peer = peer.map_or("local".into(), |peer| peer.to_string());
+async fn change(path: &str, handler: Answer, request: Value, client: Client) -> Result<Value, ApiError> {
+    let peer = client.address().map_or("local".into(), |peer| peer.to_string());
+    let user = client.name().await;
     let request = redacted(&request).to_string();
-    let done = locks::make(handler).await;
+    let done = on_behalf_of(user.clone(), locks::make(handler)).await;
     let outcome = done.as_ref().map_or_else(|refusal| refusal.status, |_| StatusCode::OK).as_u16();
-    tracing::info!(%peer, path, %request, outcome, "change requested over the control interface");
+    tracing::info!(%peer, path, %request, outcome, user, "change requested over the control interface");
     done
 }
 

@@ -14,4 +14,5 @@ pub(crate) mod registry;
 pub(crate) mod request;
 pub(crate) mod routes;
 mod slot;
+mod user;
 pub(crate) mod web;

@@ -21,6 +21,7 @@ use crate::manager::luns::relocate;
 use crate::manager::luns::restore;
 use crate::manager::model;
 use crate::manager::refusal::ApiError;
+use crate::manager::reservations;
 use crate::manager::save;
 use crate::manager::snapshots::model as snapshots;
 use crate::manager::state::Manager;
@@ -151,6 +152,8 @@ pub(crate) static ROUTES: &[Route] = &[
         "List registrations and reservation holders"),
     route!(GET "/v1/reservations/history" history(model::HistoryQuery) -> model::History,
         "Show the reservation history of a LUN"),
+    route!(CHANGE "/v1/reservations/clear" clear_reservations(reservations::ClearReservations) -> reservations::ReservationsCleared,
+        "Remove the reservation and all registrations of a LUN, which lifts every fence"),
     route!(GET "/v1/events" events(model::EventsQuery) -> model::Events,
         "List recent events, optionally waiting for new ones"),
     route!(CHANGE "/v1/reload" reload(model::Reload) -> model::Reloaded,
@@ -185,7 +188,7 @@ pub(crate) static ROUTES: &[Route] = &[
         "Remove a target and ask its initiators to log out"),
     route!(GET "/v1/luns" list_luns(listing::LunsQuery) -> listing::LunList,
         "List LUNs with the space that they use, and golden images with their clones"),
-    route!(SAVED "/v1/luns" add_lun(model::AddLun) -> model::LunChanged, "Add a LUN"),
+    route!(SAVED "/v1/luns" add_lun(model::AddLun) -> model::LunAdded, "Add a LUN"),
     route!(SAVED "/v1/luns/clone" clone_lun(clones::CloneLun) -> clones::Cloned,
         "Create and serve clones of a golden image or a LUN: all of them, or none"),
     route!(SAVED "/v1/luns/remove" remove_lun(model::RemoveLun) -> model::LunRemoved,

@@ -1,12 +1,12 @@
 //! The pools of control connections, and each connection's slot in them.
 
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::user::Client;
 use crate::iscsi::logins::{LoginSlot, Logins};
 use crate::limits::{CONTROL_STRANGERS_MAX, CONTROL_USERS_MAX};
 use crate::manager::refusal::ApiError;
@@ -34,7 +34,7 @@ impl Default for ConnectionPools {
 /// A control connection's entry in the pool of either unauthenticated or authenticated connections.
 pub(super) struct ConnectionSlot {
     pools: Arc<ConnectionPools>,
-    pub(super) peer: Option<SocketAddr>,
+    pub(super) client: Client,
     pub(super) evicted: CancellationToken,
     /// Set if the client has asked for a stop, so that the process does not end before the response is sent.
     pub(super) awaited: OnceLock<Awaited>,
@@ -42,10 +42,10 @@ pub(super) struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
-    pub(super) fn enter(pools: &Arc<ConnectionPools>, peer: Option<SocketAddr>) -> Self {
+    pub(super) fn enter(pools: &Arc<ConnectionPools>, client: Client) -> Self {
         let evicted = CancellationToken::new();
         let place = Mutex::new(Some(pools.unauthenticated.enter_as(evicted.clone())));
-        Self { pools: pools.clone(), peer, evicted, awaited: OnceLock::new(), place }
+        Self { pools: pools.clone(), client, evicted, awaited: OnceLock::new(), place }
     }
 
     /// Moves the connection to the most recently used end of the authenticated pool.
@@ -66,7 +66,7 @@ impl ConnectionSlot {
         let [unauthenticated, authenticated] = &self.pools.refusals;
         let limit = if admitted { authenticated } else { unauthenticated };
         if let Some(left_out) = limit.admit(Instant::now()) {
-            let peer = self.peer.map(tracing::field::display);
+            let peer = self.client.address().map(tracing::field::display);
             tracing::info!(peer, reason = %refusal, left_out, "control request refused");
         }
     }

@@ -32,6 +32,7 @@ use crate::settings::group::{Stored, VERSION_LINE, explicit};
 use crate::settings::model::RULE_KEYS;
 use crate::settings::model::ServeSpec;
 use crate::tasks;
+use crate::telemetry::events::on_behalf_of;
 
 /// Number of one-second retries after failing to apply a configuration version. Later retries are further
 /// apart.
@@ -156,7 +157,8 @@ impl Manager {
             let is_damaged =
                 group.call(|store| Ok(matches!(store.read_without_secrets(), Err(GatewayError::Refused(_)))));
             if id != report.id || report.error.is_some() || is_damaged.await.unwrap_or(false) {
-                let result = locks::make(self.apply_revision(rollout)).await;
+                let applying = locks::make(self.apply_revision(rollout));
+                let result = on_behalf_of("the gateway group".into(), applying).await;
                 let failures = if report.tried == version { report.failures.saturating_add(1) } else { 1 };
                 *group.report.lock() = match result {
                     Ok(applied) => Report::of_applied(applied),

@@ -19,13 +19,14 @@ pub(crate) use model::{Health as ServerHealth, HealthQuery, LunHealth, ServedLun
 
 impl LunHealth {
     pub(crate) fn of(health: &Health) -> Self {
-        let Report { state, reason, since } = health.report();
+        let Report { state, reason, since, is_out_of_space } = health.report();
         Self {
             state: state.name().into(),
             reason: (!reason.is_empty()).then_some(reason),
             since: (state != State::Ok).then(|| timestamp(since)),
             reads_refused: !health.allows(Io::Read),
             writes_refused: !health.allows(Io::Write),
+            out_of_space: is_out_of_space,
         }
     }
 }
@@ -35,15 +36,21 @@ impl Manager {
     /// restarted the server for one failed LUN would interrupt the healthy LUNs, and lose the data of an open
     /// but deleted image.
     pub(crate) async fn health(&self, asked: HealthQuery) -> Result<model::Health, ApiError> {
-        let states = self.inventory.with_health().into_iter().map(|(.., health)| health.report().state);
+        let reports =
+            Vec::from_iter(self.inventory.with_health().into_iter().map(|(.., health)| health.report()));
+        let is_out_of_space = reports.iter().any(|report| report.is_out_of_space);
+        let states = reports.iter().map(|report| report.state);
         let unopened = (!self.inventory.failed().is_empty()).then_some(State::Failed);
         let worst = states.chain(unopened).max().unwrap_or_default();
         let is_behind = self.rollout.as_ref().map(Rollout::is_behind);
-        let is_degraded = worst >= State::Stalled || is_behind == Some(true);
+        let is_degraded = worst >= State::Stalled || is_out_of_space || is_behind == Some(true);
         if asked.strict && is_degraded {
-            let reason = match worst >= State::Stalled {
-                true => format!("a LUN is {}", worst.label()),
-                false => "the group's configuration is not fully applied; see `ctl group show`".into(),
+            let reason = if worst >= State::Stalled {
+                format!("a LUN is {}", worst.label())
+            } else if is_out_of_space {
+                "writes to a LUN fail for lack of space".into()
+            } else {
+                "the group's configuration is not fully applied; see `ctl group show`".into()
             };
             return Err(ApiError::new(
                 StatusCode::SERVICE_UNAVAILABLE,

@@ -1,5 +1,6 @@
 //! Changes the image of a served LUN while its I/O is paused.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
@@ -10,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::claims;
 use super::inventory::{Inventory, Named};
+use super::model::FileSystemSpace;
 use super::refusal::ApiError;
 use crate::backend::file::ParentFolders;
 use crate::device::MediumChange;
@@ -108,6 +110,8 @@ pub(crate) struct Monitor {
     pub(super) is_due: AtomicBool,
     /// The LUNs that were added since all files were last checked.
     pub(super) added: Mutex<Vec<LunAddress>>,
+    /// The space of each file system that has writable images, by its device number.
+    pub(super) file_systems: Mutex<BTreeMap<u64, FileSystemSpace>>,
 }
 
 impl Monitor {

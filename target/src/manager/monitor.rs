@@ -55,6 +55,7 @@ impl Manager {
                 } else {
                     manager.check_added(&mut luns, &mut volumes);
                 }
+                *manager.monitor.file_systems.lock() = volumes.spaces();
                 if is_due {
                     next = Instant::now() + INTERVAL;
                 }
@@ -117,6 +118,7 @@ impl Manager {
         if let Some(report) = watched.health.sample(Instant::now()) {
             self.announce(address, &watched.path, &report);
         }
+        self.server.check_owner(&address.target, address.number);
         self.restart_qemu(address, lun, watched);
     }
 

@@ -19,6 +19,7 @@ use crate::refusal::Code;
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::plan::{Plan, changed_access_settings};
 use crate::tasks;
+use crate::telemetry::events::on_behalf_of;
 use crate::topology::access::Others;
 
 /// How long a reload that a signal has asked for waits before it tries again.
@@ -54,7 +55,7 @@ impl Manager {
                 }
             }
         };
-        locks::make(reload).await
+        on_behalf_of("SIGHUP".into(), locks::make(reload)).await
     }
 
     pub(super) async fn reload_from(

@@ -32,17 +32,6 @@ use crate::telemetry::events::EventKind;
 use crate::volume::change::online;
 use crate::volume::lun::Storage;
 
-/// Fails if the name for a new snapshot is only white space, which no list could show. Files and Ceph each refuse an
-/// empty name themselves.
-fn refuse_blank(name: Option<&str>) -> Result<(), ApiError> {
-    if name.is_some_and(|name| !name.is_empty() && name.trim().is_empty()) {
-        return Err(ApiError::malformed("the name of a snapshot cannot be only spaces")
-            .advise("give another name")
-            .advise("give none, for the next free number"));
-    }
-    Ok(())
-}
-
 impl Manager {
     /// The target that a request names or, without a name, the only one. `None` stands for several targets.
     fn target_or_all(&self, name: Option<&str>) -> Result<Option<IscsiName>, ApiError> {
@@ -118,7 +107,6 @@ impl Manager {
         request: CreateSnapshot,
         mode: Mode,
     ) -> Result<Outcome<SnapshotChanged>, ApiError> {
-        refuse_blank(request.name.as_deref())?;
         let (mut group, _under_way) = self.begin_group(request.target.as_deref())?;
         group.refuse_unreadable()?;
         group.excluded.drain(..).next().map_or(Ok(()), Err)?;
@@ -144,7 +132,6 @@ impl Manager {
         request: SnapshotLun,
         mode: Mode,
     ) -> Result<Outcome<Snapshot>, ApiError> {
-        refuse_blank(request.name.as_deref())?;
         self.snapshot_alone(&request.lun, request.name, 1, mode).await
     }
 

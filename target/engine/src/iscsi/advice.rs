@@ -1,8 +1,10 @@
-//! The commands that would help a refused initiator, for the log.
+//! The commands that would help a refused initiator, for the log and the status.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use lunkeep_common::login::chap::ChapError;
+use lunkeep_common::login::target_side::{LoginRefusal, TargetLoginError};
 use lunkeep_common::name::IscsiName;
 use lunkeep_common::text::shell;
 
@@ -37,8 +39,30 @@ pub(super) fn explain_conflict(session: &SessionHandle, unit: &Unit) {
     }
 }
 
-/// A suffix for the log message of a refused login to `target`, or to discovery. It is empty if the server has
-/// no control command.
+/// A suffix for the message about a refused login, with what would let the initiator in. It may be empty.
+pub(super) fn for_refusal(
+    shared: &Shared,
+    error: &TargetLoginError,
+    initiator: &IscsiName,
+    caller: Caller,
+) -> String {
+    match error {
+        TargetLoginError::Refused { refusal: LoginRefusal::AuthorizationFailure, target } => {
+            to_admit(shared, target.as_ref(), initiator, caller)
+        }
+        TargetLoginError::Refused {
+            refusal: LoginRefusal::NotFound | LoginRefusal::TargetRemoved, ..
+        } => "; give the initiator a target name that a discovery lists, or remove this one from it".into(),
+        TargetLoginError::Chap(ChapError::Denied { .. })
+        | TargetLoginError::NoCommonMethod { .. }
+        | TargetLoginError::AuthenticationSkipped => {
+            "; give the initiator the CHAP user and secret that the access rules have for it".into()
+        }
+        _ => String::new(),
+    }
+}
+
+/// How to admit an initiator to `target`, or to discovery. It is empty if the server has no control command.
 pub(super) fn to_admit(
     shared: &Shared,
     target: Option<&IscsiName>,

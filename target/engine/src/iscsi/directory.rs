@@ -9,6 +9,7 @@ use lunkeep_common::name::{IscsiName, PortalGroupTag};
 use lunkeep_common::text::address::{DiscoveredTarget, TargetAddress};
 
 use super::advice;
+use super::refused_logins::RefusedLogin;
 use super::shared::{BoundPortal, Shared};
 use crate::session::{Directory, SendTargets};
 use crate::topology::access::Caller;
@@ -43,14 +44,8 @@ impl Directory for ConnectionDirectory {
             .cloned()
             .partition(|target| target.logins.access.admit(&self.initiator, self.caller).is_some());
         // An initiator that finds nothing never tries a login, whose refusal would be logged.
-        if let ([], [target, ..]) = (&visible[..], &hidden[..])
-            && let Some(left_out) = self.shared.failures.admit(Instant::now())
-        {
-            let initiator = &self.initiator;
-            let peer = self.caller.address;
-            let advice = advice::to_admit(&self.shared, Some(&target.name), initiator, self.caller);
-            let error = format!("discovery found no target that admits {initiator}{advice}");
-            tracing::warn!(%peer, left_out, %error, "no targets listed");
+        if let ([], [target, ..]) = (&visible[..], &hidden[..]) {
+            self.report_nothing_found(target);
         }
         visible
             .iter()
@@ -60,6 +55,21 @@ impl Directory for ConnectionDirectory {
 }
 
 impl ConnectionDirectory {
+    /// Reports that no target admits the initiator, and how to admit it to `hidden`.
+    fn report_nothing_found(&self, hidden: &Target) {
+        let initiator = &self.initiator;
+        let peer = self.caller.address;
+        let advice = advice::to_admit(&self.shared, Some(&hidden.name), initiator, self.caller);
+        if let Some(left_out) = self.shared.failures.admit(Instant::now()) {
+            let error = format!("discovery found no target that admits {initiator}{advice}");
+            tracing::warn!(%peer, left_out, %error, "no targets listed");
+        }
+        let reason = "its discovery found no target that admits it".into();
+        let login =
+            RefusedLogin { initiator: initiator.clone(), address: peer, target: None, reason, advice };
+        self.shared.refused_logins.report(login, &self.shared.events);
+    }
+
     /// The portals at which a login to the target succeeds: those of this server, then those of other
     /// gateways.
     fn addresses(&self, target: &Target) -> Vec<TargetAddress> {

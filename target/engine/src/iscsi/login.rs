@@ -14,7 +14,7 @@ use lunkeep_common::login::target_side::{
     LoginSession, RequestedSession, SessionLogin, SessionNumbers, TargetLogin, TargetLoginError,
     TargetPolicy, TargetStep,
 };
-use lunkeep_common::name::{InitiatorPort, PortalGroupTag, TargetPort, Tsih};
+use lunkeep_common::name::{InitiatorPort, IscsiName, PortalGroupTag, TargetPort, Tsih};
 use lunkeep_common::pdu::login::LoginResponse;
 use lunkeep_common::pdu::{
     FrameError, InitiatorHeader, InitiatorPdu, InitiatorTaskTag, LoginRequest, Pdu, RawPdu,
@@ -23,6 +23,7 @@ use tokio::sync::watch;
 
 use super::directory::ConnectionDirectory;
 use super::lifecycle::{self, Joining};
+use super::refused_logins::RefusedLogin;
 use super::session::{Link, NewSession, Origin, Peer, SessionHandle};
 use super::sessions::Admission;
 use super::shared::Shared;
@@ -108,17 +109,49 @@ pub(super) async fn log_in(
             }
             Err(failure) => {
                 let initiator = login.initiator().map(|port| port.name.to_string());
-                let advice = match (&failure.error, login.initiator()) {
-                    (
-                        TargetLoginError::Refused { refusal: LoginRefusal::AuthorizationFailure, target },
-                        Some(port),
-                    ) => advice::to_admit(shared, target.as_ref(), &port.name, wire.caller),
-                    _ => String::new(),
-                };
+                let mut advice = String::new();
+                if let Some(port) = login.initiator() {
+                    advice = advice::for_refusal(shared, &failure.error, &port.name, wire.caller);
+                    report_refusal(shared, &failure.error, &port.name, wire, advice.clone());
+                }
                 return Err(refuse(wire, *failure, initiator, advice).await);
             }
         }
     }
+}
+
+/// Shows a refusal in the status and the events, unless it is a step of ordinary operation.
+fn report_refusal(
+    shared: &Shared,
+    error: &TargetLoginError,
+    initiator: &IscsiName,
+    wire: &Wire,
+    advice: String,
+) {
+    // A login that has waited out a pause of the server may have been given up. Its socket then has no user, so the
+    // rules can refuse an initiator that they would admit.
+    if wire.socket.has_hung_up() {
+        return;
+    }
+    let target = match error {
+        TargetLoginError::Refused { refusal, target } => match refusal {
+            LoginRefusal::MovedTemporarily(_)
+            | LoginRefusal::MovedPermanently(_)
+            | LoginRefusal::SessionDoesNotExist
+            | LoginRefusal::ServiceUnavailable => return,
+            LoginRefusal::NotFound => None,
+            _ => target.clone(),
+        },
+        _ => None,
+    };
+    let reason = match error {
+        TargetLoginError::Refused { refusal, target: Some(wanted) } => format!("{refusal} ({wanted})"),
+        TargetLoginError::Refused { target: None, .. } => "it is not admitted to discovery".into(),
+        _ => error.to_string(),
+    };
+    let login =
+        RefusedLogin { initiator: initiator.clone(), address: wire.caller.address, target, reason, advice };
+    shared.refused_logins.report(login, &shared.events);
 }
 
 fn challenge() -> Result<ChapRandom, getrandom::Error> {
@@ -217,6 +250,7 @@ pub(super) async fn establish(
         Ok(admitted) => admitted,
         Err(refusal) => {
             let failure = reply.refuse(refusal);
+            report_refusal(shared, &failure.error, &outcome.initiator.name, wire, String::new());
             failure.response.into_iter().for_each(|response| queue(wire, response));
             return Err(LoginFailure::Refused { error: failure.error, initiator, advice: String::new() });
         }
@@ -226,6 +260,9 @@ pub(super) async fn establish(
     response.header.max_cmd_sn = machine.max_cmd_sn();
     drop(machine);
     queue(wire, response);
+    if let Some(port) = &session.target {
+        shared.refused_logins.admitted(&outcome.initiator.name, &port.name);
+    }
     let target = session.target.as_ref().map(ToString::to_string);
     let (tsih, cid) = (session.tsih.0, link.cid.0);
     tracing::info!(%peer, initiator = %outcome.initiator, target, tsih, cid, "connection established");

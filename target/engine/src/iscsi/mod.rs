@@ -18,6 +18,7 @@ mod local_user;
 mod login;
 pub mod logins;
 mod moves;
+mod refused_logins;
 pub(crate) mod session;
 pub(crate) mod sessions;
 pub(crate) mod shared;

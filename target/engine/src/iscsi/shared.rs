@@ -17,6 +17,7 @@ use tokio_util::task::TaskTracker;
 use super::busy_poll::Activity;
 use super::duplicates::Duplicates;
 use super::logins::Logins;
+use super::refused_logins::RefusedLogins;
 use super::sessions::Sessions;
 use super::single_path::NamePattern;
 use super::trace::Traces;
@@ -59,6 +60,7 @@ pub(crate) struct Shared {
     /// Rate-limits the log of failed connections.
     pub(crate) failures: LogLimit,
     pub(crate) duplicates: Duplicates,
+    pub(crate) refused_logins: RefusedLogins,
     deviations: parking_lot::Mutex<Logged>,
     pub(crate) traces: Arc<Traces>,
     pub(crate) logins: Arc<Logins>,
@@ -127,6 +129,7 @@ impl Shared {
             faults: Arc::default(),
             failures: LogLimit::default(),
             duplicates: Duplicates::default(),
+            refused_logins: RefusedLogins::default(),
             deviations: parking_lot::Mutex::default(),
             traces: Arc::default(),
             logins: Arc::new(Logins::new(settings.logins_max)),

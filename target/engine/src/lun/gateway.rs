@@ -9,17 +9,14 @@ use tokio::runtime::Handle;
 
 use super::claims;
 use super::notices::Pending;
-use super::reservations::resume;
+use super::reservations::{NO_SESSION, resume};
 use super::unit::{Ended, InterruptedCommands, Unit};
-use crate::device::{AccessState, LogicalUnit, NexusId, PortGroup, Reset, Resumed};
+use crate::device::{AccessState, LogicalUnit, PortGroup, Reset, Resumed};
 use crate::store::{Abort, Confirm, Follower, GatewayUnit, Notice};
 use crate::tasks;
 
 /// How long [`GatewayUnit::reload`] waits for I/O that was started when this gateway last owned the unit.
 const OLD_REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A nexus ID that no session has, for actions on behalf of another gateway.
-const OTHER_GATEWAY: NexusId = NexusId(0);
 
 /// Connects a logical unit to the other gateways that share it. Only the first call has an effect, since
 /// several targets may export the unit.
@@ -74,7 +71,7 @@ impl Follower for Member {
         drop(pending);
         notices.arrived.notify_all();
         if let Some((step, waits)) = next {
-            resume(&unit, Resumed { nexus: OTHER_GATEWAY, task, step }, waits);
+            resume(&unit, Resumed { nexus: NO_SESSION, task, step }, waits);
         }
     }
 }
@@ -102,8 +99,8 @@ impl GatewayUnit for Member {
         let Some(unit) = self.unit.upgrade() else { return confirm() };
         let _context = self.runtime.enter();
         let Ended { gone, draining, resumed } = unit.abort(|device| match abort {
-            Abort::ClearTaskSet => device.clear_task_set(OTHER_GATEWAY),
-            Abort::Reset => device.reset(Reset::LogicalUnit, OTHER_GATEWAY),
+            Abort::ClearTaskSet => device.clear_task_set(NO_SESSION),
+            Abort::Reset => device.reset(Reset::LogicalUnit, NO_SESSION),
         });
         gone.iter().for_each(|task| unit.drop_task(task));
         resumed.into_iter().for_each(|(unit, resumed, waits)| resume(&unit, resumed, waits));

@@ -138,6 +138,8 @@ pub struct Report {
     pub reason: String,
     /// When the unit entered the state.
     pub since: SystemTime,
+    /// Whether requests fail for lack of space. Space that is only low harms nobody yet.
+    pub is_out_of_space: bool,
 }
 
 /// The health of one logical unit.
@@ -217,7 +219,12 @@ impl Default for Health {
             finding: Finding::default(),
             generation: 0,
             maintaining: 0,
-            report: Report { state: State::Ok, reason: String::new(), since: SystemTime::now() },
+            report: Report {
+                state: State::Ok,
+                reason: String::new(),
+                since: SystemTime::now(),
+                is_out_of_space: false,
+            },
         };
         Self {
             blocked: AtomicU8::new(0),
@@ -263,7 +270,10 @@ impl Health {
             }
             // A write to a read-only disk is the initiator's error, so it does not affect the LUN's health.
             Ok(()) | Err(DiskError::ReadOnly) => {}
-            Err(error @ DiskError::NoSpace) => self.record(io, State::LowSpace, error),
+            Err(error @ DiskError::NoSpace) => {
+                let advice = "free space on its file system, or convert the LUN to a file on another";
+                self.record(io, State::LowSpace, &format_args!("{error}; {advice}"));
+            }
             Err(error) => self.record(io, State::Failed, error),
         }
     }
@@ -373,17 +383,21 @@ impl Health {
         }
         let error =
             inner.errors.iter().flatten().max_by_key(|seen| (seen.state, std::cmp::Reverse(seen.first)));
+        let is_out_of_space = inner.errors.iter().flatten().any(|seen| seen.state == State::LowSpace);
         // Put the health monitor's finding last, so that `max_by_key` prefers it in a tie: it gives the cause
-        // of the other errors.
+        // of the other errors. But that space is low says less than that writes fail.
+        let says_less = is_out_of_space && inner.finding.state == State::LowSpace;
+        let finding = (!says_less).then_some((inner.finding.state, &inner.finding.reason));
         let (state, reason) = (stalled.as_ref().map(|reason| (State::Stalled, reason)).into_iter())
             .chain(error.map(|seen| (seen.state, &seen.reason)))
-            .chain([(inner.finding.state, &inner.finding.reason)])
+            .chain(finding)
             .max_by_key(|(state, _)| *state)?;
+        let is_out_of_space = is_out_of_space && state == State::LowSpace;
         if (state, reason) == (inner.report.state, &inner.report.reason) {
             return None;
         }
         let since = if state == inner.report.state { inner.report.since } else { SystemTime::now() };
-        inner.report = Report { state, reason: reason.clone(), since };
+        inner.report = Report { state, reason: reason.clone(), since, is_out_of_space };
         Some(inner.report.clone())
     }
 

@@ -30,6 +30,7 @@ pub(crate) mod hold;
 mod notices;
 mod observed;
 mod operations;
+mod operator;
 mod range_lock;
 pub(crate) mod record_keeper;
 pub(crate) mod reports;

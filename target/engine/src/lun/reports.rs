@@ -83,6 +83,10 @@ impl Reports {
         self.timeline.usage(ports)
     }
 
+    pub(crate) fn timeline(&self) -> &Timeline {
+        &self.timeline
+    }
+
     fn enforced(&self) -> u64 {
         self.store.enforced().map_or(u64::MAX, |version| version.0)
     }
@@ -223,11 +227,17 @@ pub(super) fn log_change(lun: &str, event: &ReservationEvent, outcome: Result<()
         port = %event.nexus.target,
         key = %event.key,
         service_action_key = %event.service_action_key,
-        ?removed,
+        removed = (!removed.is_empty()).then(|| removed.join("; ")),
         aborted = event.aborted,
         generation = event.record.generation,
-        reservation = ?event.record.reservation.as_ref().map(|reservation| reservation.kind),
-        failure = ?outcome.err(),
+        reservation = event.record.reservation.as_ref().map(|reservation| reservation.kind.to_string()),
+        failure = outcome.err().map(|failure| match failure {
+            FenceFailure::DrainTimeout => "earlier writes did not complete in time",
+            FenceFailure::GivenUp => "the command was aborted or overtaken while it waited for earlier writes",
+            FenceFailure::Persist => "the record could not be saved",
+            FenceFailure::Replaced => "another gateway changed the reservations first",
+            FenceFailure::NotMember => "this gateway has left the LUN's group",
+        }),
         "reservations"
     );
 }

@@ -12,6 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Instant;
 
+use lunkeep_common::name::InitiatorPort;
 use lunkeep_common::scsi::Status;
 use lunkeep_common::scsi::persistent::OutAction;
 use tokio::runtime::Handle;
@@ -29,6 +30,26 @@ use crate::device::{
 };
 use crate::tasks;
 use crate::telemetry::holders::Holding;
+
+/// A nexus ID that no session has, for actions on behalf of another gateway or of the operator.
+pub(super) const NO_SESSION: NexusId = NexusId(0);
+
+/// Clears the unit's reservations for an operator; see [`LogicalUnit::clear_reservations`]. The receiver gets the
+/// status that a CLEAR command would.
+pub(crate) fn clear(
+    unit: &Arc<Unit>,
+    operator: InitiatorPort,
+    generation: Option<u32>,
+) -> oneshot::Receiver<Status> {
+    let task = unit.context.internal_task();
+    let answered = unit.operator_requests.add(task);
+    unit.step(
+        task,
+        |device| device.clear_reservations(task, operator, generation),
+        |step, waits| resume(unit, Resumed { nexus: NO_SESSION, task, step }, waits),
+    );
+    answered
+}
 
 /// Starts draining the I/O of the nexuses that a command such as PREEMPT fences. `waits` lists that I/O, and
 /// was collected under the same state machine lock in which the command started the fence.
@@ -262,6 +283,7 @@ pub(crate) fn resume(unit: &Arc<Unit>, Resumed { nexus, task, step }: Resumed, w
         Step::Record(change) => return record(unit, nexus, task, *change),
         Step::Waiting => return,
         Step::Done(completion) => match unit.keeper.notices.take(task) {
+            None if nexus == NO_SESSION => unit.operator_requests.answer(task, completion.status),
             None => unit.complete_confirmed(nexus, task, completion),
             Some(notice) if completion.status == Status::Good => {
                 notice.confirms.into_iter().for_each(|confirm| confirm());

@@ -14,6 +14,7 @@ use super::config::UnitConfig;
 use super::context::Context;
 use super::drains::Drains;
 use super::health::Health;
+use super::operator::OperatorRequests;
 use super::range_lock::RangeLock;
 use super::record_keeper::RecordKeeper;
 use super::throttle::Throttle;
@@ -63,6 +64,7 @@ pub(crate) struct Unit {
     /// Orders ejects and loads, and limits them to one thread on a hung file system.
     pub(super) ejecting: tokio::sync::Mutex<()>,
     pub(crate) keeper: RecordKeeper,
+    pub(super) operator_requests: OperatorRequests,
 
     pub(super) context: Arc<Context>,
     pub(super) transport: Weak<dyn Transport>,
@@ -214,6 +216,7 @@ impl Unit {
             backend,
             metadata: metadata.map(|area| backend::open(&area, IoEngine::Threads, Pool::for_state(storage))),
             keeper,
+            operator_requests: OperatorRequests::default(),
             renewing_content: Mutex::default(),
             ejecting: tokio::sync::Mutex::default(),
             context: context.clone(),

@@ -44,6 +44,11 @@ impl Socket {
         &self.reactor
     }
 
+    /// Whether the peer has closed its side, even if data is left to read.
+    pub(crate) fn has_hung_up(&self) -> bool {
+        self.readiness.is_closed.load(Relaxed)
+    }
+
     /// Records that commands have arrived, and whether the initiator had no other command outstanding.
     pub(crate) fn record_commands(&self, is_serial: bool) {
         self.reactor.shared().sockets.record_commands(self.token, is_serial);

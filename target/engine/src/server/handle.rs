@@ -8,6 +8,7 @@
 
 mod capture;
 mod claims;
+mod clearing;
 mod connections;
 mod explain;
 mod faults;
@@ -533,12 +534,6 @@ impl ServerHandle {
     ) -> Result<(), ChangeError> {
         let unit = self.unit(target, number)?;
         unit.lock().set_properties(&unit.config.device.identity, new);
-        self.shared.events.record(
-            EventKind::Configuration,
-            format!("{target}/{number}"),
-            "",
-            "options changed",
-        );
         Ok(())
     }
 

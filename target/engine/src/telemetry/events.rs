@@ -12,6 +12,21 @@ use super::ports::Ports;
 use super::summary::{self, Summary};
 use crate::limits::EVENTS_KEPT_MAX;
 
+tokio::task_local! {
+    /// Who has asked for the change that the current task makes.
+    static USER: String;
+}
+
+/// Runs `change`, and attributes the events that it records to `user`.
+#[doc(hidden)]
+pub async fn on_behalf_of<F: Future>(user: String, change: F) -> F::Output {
+    USER.scope(user, change).await
+}
+
+pub(crate) fn current_user() -> Option<String> {
+    USER.try_with(Clone::clone).ok()
+}
+
 /// The category of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -31,6 +46,14 @@ pub enum EventKind {
 }
 
 impl EventKind {
+    /// The kind that has this [name](Self::name).
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        let all =
+            [Self::Session, Self::Reservation, Self::Configuration, Self::Fault, Self::Health, Self::Gateway];
+        all.into_iter().find(|kind| kind.name() == name)
+    }
+
     /// Its name.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -67,6 +90,8 @@ pub struct Event {
     pub holder: Option<Option<String>>,
     /// For a reservation event, the name of the node that uses the LUN afterwards.
     pub used_by: Option<String>,
+    /// Who asked for the change, if it came through the control interface.
+    pub user: Option<String>,
 }
 
 impl Event {
@@ -75,7 +100,18 @@ impl Event {
     pub fn new(kind: EventKind, subject: String, initiator: String, text: String) -> Self {
         let summary = summary::plain(&subject, &text);
         let time = SystemTime::now();
-        Self { number: 0, time, kind, initiator, subject, text, summary, holder: None, used_by: None }
+        Self {
+            number: 0,
+            time,
+            kind,
+            initiator,
+            subject,
+            text,
+            summary,
+            holder: None,
+            used_by: None,
+            user: None,
+        }
     }
 }
 
@@ -115,16 +151,11 @@ impl Events {
     pub fn add(&self, entry: Event) {
         let mut ring = self.ring.lock();
         let number = self.last() + 1;
-        if ring.len() == EVENTS_KEPT_MAX {
-            // Routine events go first, so that frequent logins cannot displace a failover.
-            let routine = ring.iter().take(EVENTS_KEPT_MAX / 2).position(|old| old.summary.is_routine);
-            ring.remove(routine.unwrap_or(0));
-        }
-        ring.push_back(Event { number, ..entry });
+        push(&mut ring, Event { number, ..entry });
         self.last.send_replace(number);
     }
 
-    /// Adds an event with the current time.
+    /// Adds an event with the current time. A change names the user that it is made [for](on_behalf_of).
     pub fn record(
         &self,
         kind: EventKind,
@@ -132,13 +163,37 @@ impl Events {
         initiator: impl ToString,
         text: impl ToString,
     ) {
-        self.add(Event::new(kind, subject.to_string(), initiator.to_string(), text.to_string()));
+        let mut event = Event::new(kind, subject.to_string(), initiator.to_string(), text.to_string());
+        if let Some(user) = current_user() {
+            event.summary.text += &format!(" (by {user})");
+            event.user = Some(user);
+        }
+        self.add(event);
+    }
+
+    /// Puts the events of earlier runs, oldest first, before those of this one, which get new numbers. Call it
+    /// before anybody has read the log.
+    #[doc(hidden)]
+    pub fn restore(&self, earlier: Vec<Event>) {
+        let mut ring = self.ring.lock();
+        let recent = std::mem::take(&mut *ring);
+        let mut number = earlier.last().map_or(0, |last| last.number);
+        for event in earlier {
+            push(&mut ring, event);
+        }
+        for event in recent {
+            number += 1;
+            push(&mut ring, Event { number, ..event });
+        }
+        self.last.send_replace(number);
     }
 
     /// The retained events after number `after`, oldest first.
     #[must_use]
     pub fn after(&self, after: u64) -> Vec<Event> {
-        self.ring.lock().iter().filter(|entry| entry.number > after).cloned().collect()
+        let ring = self.ring.lock();
+        let first = ring.partition_point(|entry| entry.number <= after);
+        ring.range(first..).cloned().collect()
     }
 
     /// The number of the latest event; 0 if there is none.
@@ -157,6 +212,15 @@ impl Events {
         // `self` owns the sender, so this cannot fail.
         let _ = last.wait_for(|&last| last > after).await;
     }
+}
+
+fn push(ring: &mut VecDeque<Event>, event: Event) {
+    if ring.len() == EVENTS_KEPT_MAX {
+        // Routine events go first, so that frequent logins cannot displace a failover.
+        let routine = ring.iter().take(EVENTS_KEPT_MAX / 2).position(|old| old.summary.is_routine);
+        ring.remove(routine.unwrap_or(0));
+    }
+    ring.push_back(event);
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use lunkeep_common::claim_format::{ClaimKey, KeyKind};
 use lunkeep_common::name::IscsiName;
@@ -20,6 +20,12 @@ use crate::device::reservation::{Holder, Record};
 pub(super) const ALL_REGISTRANTS: &str = "all registrants";
 /// Changes kept for each unit. Every status has them all.
 const CHANGES_MAX: usize = 64;
+
+/// The owner of a claim checks it at least once a second, with or without heartbeats. It counts as silent after
+/// this long without a command. So that a pause of the server itself does not count, it must also have been found
+/// idle [`SILENT_CHECKS`] times in a row.
+const SILENT_AFTER: Duration = Duration::from_secs(5);
+const SILENT_CHECKS: u32 = 4;
 
 /// Who uses a LUN, according to its reservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,6 +72,8 @@ pub struct Period {
     pub relay: Option<String>,
     /// Whether the holder of the reservation has no session.
     pub is_gone: bool,
+    /// Whether the owner of a claim is logged in, but has stopped sending commands.
+    pub is_silent: bool,
 }
 
 /// The use of a LUN.
@@ -83,6 +91,17 @@ struct Use {
     holder: Option<Nexus>,
     relays_for: Option<String>,
     is_gone: bool,
+    is_silent: bool,
+}
+
+/// The time for which the owner of a claim has completed no command.
+#[derive(Debug)]
+struct Idleness {
+    owner: Nexus,
+    /// The count of its session's commands throughout that time.
+    commands: u64,
+    since: Instant,
+    checks: u32,
 }
 
 #[derive(Debug, Default)]
@@ -91,9 +110,14 @@ struct State {
     /// Counts the changes of `record`.
     version: u64,
     changes: VecDeque<(SystemTime, Option<Use>)>,
+    /// The periods of the server's earlier runs.
+    earlier: Vec<Period>,
+    idleness: Option<Idleness>,
+    /// The owner whose idleness has lasted too long.
+    silent: Option<Nexus>,
 }
 
-/// The use of one logical unit since the server loaded it.
+/// The use of one logical unit.
 #[derive(Debug)]
 pub(crate) struct Timeline {
     pub(super) unit: UnitId,
@@ -133,7 +157,7 @@ impl Timeline {
 
     /// Returns whether the holder has gone just now.
     fn update(&self, state: &mut State, ports: &Ports) -> bool {
-        let now = self.use_of(&state.record, ports);
+        let now = self.use_of(state, ports);
         if state.changes.back().and_then(|(_, last)| last.as_ref()) == now.as_ref() {
             return false;
         }
@@ -145,7 +169,39 @@ impl Timeline {
         is_gone
     }
 
-    fn use_of(&self, record: &Record, ports: &Ports) -> Option<Use> {
+    /// Puts the periods of earlier runs before those of this one.
+    pub(crate) fn restore(&self, earlier: Vec<Period>) {
+        let mut state = self.state.lock();
+        // The last holder's period must end, even if its reservation has not survived.
+        if state.changes.is_empty() {
+            state.changes.push_back((SystemTime::now(), None));
+        }
+        state.earlier = earlier;
+    }
+
+    /// Looks whether the owner of a claim still sends commands. Call it about once a second. Returns the text of
+    /// an event if that has changed.
+    pub(crate) fn check_owner(&self, ports: &Ports, now: Instant) -> Option<String> {
+        let mut state = self.state.lock();
+        state.idleness = idleness(&state.record, ports, state.idleness.as_ref(), now);
+        let is_long = |idle: &&Idleness| idle.checks >= SILENT_CHECKS && now >= idle.since + SILENT_AFTER;
+        let silent = state.idleness.as_ref().filter(is_long).map(|idle| idle.owner.clone());
+        if silent == state.silent {
+            return None;
+        }
+        let before = std::mem::replace(&mut state.silent, silent);
+        self.update(&mut state, ports);
+        if let Some(owner) = &state.silent {
+            return Some(format!("{} has stopped responding, and still holds it", ports.name_of(owner).node));
+        }
+        // A takeover and the end of the session have events of their own.
+        let owner =
+            before.filter(|before| state.idleness.as_ref().is_some_and(|idle| idle.owner == *before))?;
+        Some(format!("{} responds again", ports.name_of(&owner).node))
+    }
+
+    fn use_of(&self, state: &State, ports: &Ports) -> Option<Use> {
+        let record = &*state.record;
         let holder = match Holding::of(record) {
             Holding::Nobody | Holding::Parked(_) => return None,
             Holding::Shared => None,
@@ -158,7 +214,8 @@ impl Timeline {
         let is_away = |path| ports.is_logged_in(path).map_or(!self.is_shared, |is_in| !is_in);
         let is_gone = active(record).filter(is_holders).all(is_away);
         let relays_for = holder.as_ref().and_then(|holder| ports.relays_for(holder));
-        Some(Use { holder, relays_for, is_gone })
+        let is_silent = !is_gone && holder.is_some() && holder == state.silent;
+        Some(Use { holder, relays_for, is_gone, is_silent })
     }
 
     /// The node whose I/O was forwarded by the present holder or, if the unit is released, by the last one.
@@ -168,22 +225,40 @@ impl Timeline {
 
     pub(crate) fn usage(&self, ports: &Ports) -> Usage {
         let state = self.state.lock();
-        let mut periods = Vec::from_iter(state.changes.iter().map(|(since, own)| period(ports, *since, own)));
+        let mut periods = state.earlier.clone();
+        periods.extend(state.changes.iter().map(|(since, own)| period(ports, *since, own)));
         // Moving a reservation to another path of the same node is no handover.
         periods.dedup_by(|later, earlier| *later == Period { since: later.since, ..earlier.clone() });
+        periods.drain(..periods.len().saturating_sub(CHANGES_MAX));
         let summary = summary(ports, &Holding::of(&state.record), periods.last());
         Usage { summary, periods }
     }
 }
 
+/// Continues `before` if the owner of the claim in `record` has completed no command since. `None` if there is no
+/// claim, or its owner is not logged in here.
+fn idleness(record: &Record, ports: &Ports, before: Option<&Idleness>, now: Instant) -> Option<Idleness> {
+    let Holding::Held(owner, key) = Holding::of(record) else { return None };
+    if ClaimKey::of(key)?.kind != KeyKind::Exclusive {
+        return None;
+    }
+    let commands = ports.commands_of(&owner)?;
+    Some(match before {
+        Some(before) if before.owner == owner && before.commands == commands => {
+            Idleness { owner, commands, since: before.since, checks: before.checks.saturating_add(1) }
+        }
+        _ => Idleness { owner, commands, since: now, checks: 0 },
+    })
+}
+
 fn period(ports: &Ports, since: SystemTime, own: &Option<Use>) -> Period {
-    let Some(Use { holder, relays_for, is_gone }) = own.clone() else {
-        return Period { since, node: None, relay: None, is_gone: false };
+    let Some(Use { holder, relays_for, is_gone, is_silent }) = own.clone() else {
+        return Period { since, node: None, relay: None, is_gone: false, is_silent: false };
     };
     let holder = holder.map_or(ALL_REGISTRANTS.into(), |nexus| ports.name_of(&nexus).node);
     match relays_for {
-        Some(owner) => Period { since, node: Some(owner), relay: Some(holder), is_gone },
-        None => Period { since, node: Some(holder), relay: None, is_gone },
+        Some(owner) => Period { since, node: Some(owner), relay: Some(holder), is_gone, is_silent },
+        None => Period { since, node: Some(holder), relay: None, is_gone, is_silent },
     }
 }
 
@@ -200,6 +275,9 @@ fn summary(ports: &Ports, holding: &Holding, now: Option<&Period>) -> Option<Str
             let group = group.map(|group| format!(" for group {group}")).unwrap_or_default();
             match now? {
                 Period { is_gone: true, .. } => format!("held by {node}{group}, but {node} is gone"),
+                Period { is_silent: true, .. } => {
+                    format!("held by {node}{group}, but {node} has stopped responding")
+                }
                 Period { node: Some(owner), relay: Some(_), .. } => {
                     format!("used by {owner}{group}; {node} relays for {owner}")
                 }

@@ -187,6 +187,12 @@ impl Ports {
         self.with(&nexus.initiator, &nexus.target, |port| (port.login > 0).then_some(port.sessions > 0))?
     }
 
+    /// How many commands the port's session has completed; `None` if it has no session here.
+    pub(super) fn commands_of(&self, nexus: &Nexus) -> Option<u64> {
+        let commands = |port: &mut Port| (port.sessions > 0).then(|| port.counters.totals().commands);
+        self.with(&nexus.initiator, &nexus.target, commands)?
+    }
+
     /// The node for which the port's node forwards the I/O of the port's group.
     pub(super) fn relays_for(&self, nexus: &Nexus) -> Option<String> {
         let group = self.with(&nexus.initiator, &nexus.target, |port| port.group().cloned())??;

@@ -139,7 +139,10 @@ impl CloneArgs {
         let AddLun { target, force, lun } = self.place.request(new_lun(&disk)?);
         let (source, snapshot) = (source.map(Into::into), self.snapshot.clone());
         let request = CloneLun { source, snapshot, lun, count: self.count, target, force };
-        context.change("/v1/luns/clone", &request, |Cloned { clones, snapshot, .. }| {
+        context.change("/v1/luns/clone", &request, |Cloned { clones, snapshot, warning, .. }| {
+            if let Some(warning) = warning {
+                output::note(warning);
+            }
             snapshot.iter().for_each(|name| output::note(format_args!("took the snapshot {name}")));
             Vec::from_iter(clones.iter().map(|clone| show::lun_changed("cloned")(clone))).join("\n")
         })
@@ -305,7 +308,12 @@ pub(super) fn run(context: &CtlContext, command: &Command) -> Result<(), Failure
                     }
                 }
             };
-            context.change("/v1/luns", &args.place.request(lun), show::lun_changed("served"))
+            context.change("/v1/luns", &args.place.request(lun), |model::LunAdded { added, warning }| {
+                if let Some(warning) = warning {
+                    output::note(warning);
+                }
+                show::lun_changed("served")(added)
+            })
         }
         Command::List { target } => context.get(&of_target("/v1/luns", target.as_deref()), list::luns),
         Command::Clone(args) => args.run(context),

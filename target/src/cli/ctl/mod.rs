@@ -32,6 +32,7 @@ use super::{Exit, output};
 use crate::http::registry;
 use crate::http::routes::{Kind, ROUTES};
 use crate::manager::model;
+use crate::manager::reservations::ClearReservations;
 use crate::settings::control_socket;
 use crate::store::StateLocation;
 use client::{Client, Failure};
@@ -135,7 +136,7 @@ enum Command {
     Fault(fault::Command),
 }
 
-/// Show registrations and reservation holders, or their history
+/// Show registrations and reservation holders or their history, or clear them
 #[derive(Debug, Args)]
 struct ReservationsArgs {
     /// Show only this LUN [default: all LUNs with registrations]
@@ -143,6 +144,13 @@ struct ReservationsArgs {
     /// Show recent changes from the audit trail
     #[arg(long, value_name = "ENTRIES", requires = "lun", num_args = 0..=1, default_missing_value = "100")]
     history: Option<usize>,
+    /// Remove the LUN's reservation and all registrations, so that fenced nodes can write again. Without --force,
+    /// it only names the registrants
+    #[arg(long, requires = "lun", conflicts_with = "history")]
+    clear: bool,
+    /// Confirm --clear
+    #[arg(long, requires = "clear")]
+    force: bool,
 }
 
 /// Show recent events: sessions, reservation changes and configuration changes
@@ -303,7 +311,13 @@ impl CtlContext {
         }
         let mut answer: model::Events = self.fetch(&path)?;
         let mut limit = last;
+        let mut newest: Option<model::Event> = None;
         loop {
+            // A server that has restarted may have kept the events that were printed already.
+            if let Some(newest) = &newest {
+                answer.events.retain(|event| event.number > newest.number || event.time > newest.time);
+            }
+            newest = answer.events.last().cloned().or(newest);
             if self.json {
                 for event in &answer.events {
                     output::line(serde_json::to_string(event)?);
@@ -311,7 +325,7 @@ impl CtlContext {
             } else {
                 show::events(&answer, all, limit.take()).into_iter().for_each(output::row);
             }
-            // After a server restart, fetch all events, because event numbers start over.
+            // After a server restart, fetch all events, because their numbers may have started over.
             let path = format!("/v1/events?after={}&wait={EVENTS_WAIT}", answer.last);
             answer = self.fetch_again(&path, "/v1/events")?;
         }
@@ -378,7 +392,11 @@ pub(super) fn run(args: &CtlArgs) -> Exit {
         let context = CtlContext { client, json: args.json, temporary, dry_run: args.dry_run, watch };
         match &args.command {
             Command::Status => context.get("/v1/status", table::status),
-            Command::Reservations(ReservationsArgs { lun: Some(lun), history: Some(limit) }) => {
+            Command::Reservations(ReservationsArgs { lun: Some(lun), clear: true, force, .. }) => {
+                let request = ClearReservations { lun: lun.clone(), generation: None, force: *force };
+                context.post("/v1/reservations/clear", &request, show::reservations_cleared)
+            }
+            Command::Reservations(ReservationsArgs { lun: Some(lun), history: Some(limit), .. }) => {
                 let path = format!("/v1/reservations/history?lun={}&limit={limit}", escaped(lun));
                 context.get::<model::History>(&path, show::history)
             }

@@ -2,6 +2,7 @@
 
 use crate::manager::luns::limit::LunLimits;
 use crate::manager::model;
+use crate::manager::reservations::ReservationsCleared;
 use crate::settings::paths::is_rbd;
 use crate::volume::create::child::parent_has_moved;
 use lunkeep_common::config::size;
@@ -129,6 +130,14 @@ pub(super) fn reservations(reservations: &model::Reservations) -> String {
     lines.join("\n")
 }
 
+pub(super) fn reservations_cleared(cleared: &ReservationsCleared) -> String {
+    let mut line = format!("{}: cleared; any admitted host can use the disk", cleared.lun);
+    if !cleared.registrants.is_empty() {
+        line += &format!("\nremoved the registrations of {}", cleared.registrants.join(", "));
+    }
+    line
+}
+
 pub(super) fn history(history: &model::History) -> String {
     if history.entries.is_empty() {
         return format!("{}: no reservation changes recorded", history.lun);
@@ -169,12 +178,18 @@ fn event(event: &model::Event, with_detail: bool) -> String {
 }
 
 fn detail(event: &model::Event) -> String {
-    let mut line = event.text.clone();
-    for (name, value) in [(" ", &event.subject), (" by ", &event.initiator)] {
-        if !value.is_empty() {
-            line.push_str(&format!("{name} {value}"));
-        }
+    let is_repeated = event.summary.as_ref().is_some_and(|summary| summary.contains(&event.text));
+    let mut parts = Vec::new();
+    if !is_repeated {
+        parts.push(event.text.clone());
     }
+    if !event.subject.is_empty() {
+        parts.push(event.subject.clone());
+    }
+    if !event.initiator.is_empty() {
+        parts.push(format!("by {}", event.initiator));
+    }
+    let mut line = parts.join("  ");
     if event.ownership {
         line.push_str(&format!("; holder now {}", event.holder.as_deref().unwrap_or("nobody")));
     }

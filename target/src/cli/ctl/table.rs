@@ -4,6 +4,7 @@ use super::show;
 use crate::lun::health::State;
 use crate::manager::health::{Lun, LunHealth, Status, Target};
 use lunkeep_common::config::size;
+use lunkeep_common::text::shell;
 
 const HEADINGS: [&str; 10] =
     ["LUN", "HEALTH", "SIZE", "FORMAT", "OPTIONS", "I/O", "RESERVATION", "SERIAL", "NAA", "IMAGE"];
@@ -19,13 +20,25 @@ pub(super) fn status(status: &Status) -> String {
             size::display(memory.budget)
         )
     }));
+    for space in &status.file_systems {
+        lines.push(format!(
+            "File system {}: {} of {} free; its thin disks may take {} more",
+            space.path.display(),
+            size::display(space.free),
+            size::display(space.size),
+            size::display(space.may_grow)
+        ));
+    }
     lines.extend(status.warnings.iter().map(|warning| format!("Warning: {warning}")));
     for target in &status.targets {
         lines.extend([String::new(), heading(target)]);
         if !target.luns.is_empty() {
             lines.push(aligned(HEADINGS, target.luns.iter().map(row)));
         }
-        lines.extend(target.luns.iter().flat_map(notes));
+        for lun in &target.luns {
+            lines.extend(notes(lun));
+            lines.extend(next_steps(status, target, lun));
+        }
         let failed = target.failed_luns.iter();
         lines.extend(failed.map(|lun| format!("LUN {}: failed, not served: {}", lun.number, lun.reason)));
     }
@@ -136,6 +149,19 @@ summary.clone(),
         lun.erasing.map(|part| format!("being erased, {:.0}% done", part * 100.0)),
     ];
     notes.into_iter().flatten().map(|note| format!("LUN {}: {note}", lun.number)).collect()
+}
+
+/// What the server advises for the problems of a LUN.
+fn next_steps(status: &Status, target: &Target, lun: &Lun) -> Vec<String> {
+    let address = format!("{}/{}", target.name, lun.number);
+    let mut lines = Vec::new();
+    for problem in status.problems.iter().filter(|problem| problem.lun.as_ref() == Some(&address)) {
+        lines.extend(problem.advice.as_ref().map(|advice| format!("  {advice}")));
+    }
+    if lun.reservations_lost || lun.timeline.last().is_some_and(|now| now.gone) {
+        lines.push(format!("  to clear it: ctl reservations {} --clear", shell(&address)));
+    }
+    lines
 }
 
 pub(super) fn aligned<const N: usize>(

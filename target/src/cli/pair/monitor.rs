@@ -103,6 +103,7 @@ mod tests {
                 since: Some(timestamp(now - Duration::from_secs(seconds))),
                 reads_refused: false,
                 writes_refused,
+                out_of_space: false,
             };
             assert_eq!(Verdict::of(&health, now), verdict, "{state:?} for {seconds} s");
         }

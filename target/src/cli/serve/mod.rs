@@ -47,6 +47,7 @@ use crate::limits::LOGOUT_SECONDS;
 use crate::manager::configuration::Reader;
 use crate::manager::gateway::config_store::ConfigStore;
 use crate::manager::gateway::known::KnownRecords;
+use crate::manager::journal::{self, Journal};
 use crate::manager::state::{ConfigSource, Manager};
 use crate::manager::status::views::missing_address;
 use crate::server::check_address;
@@ -334,11 +335,19 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, launch: Lau
     } else {
         announce(&facts, args.json);
     }
+    // The servers of a backup and of a single command leave no history.
+    let is_lasting = !args.for_backup && args.command.is_empty();
+    let identity = args.config.as_deref().or(prepared.first_state());
+    let journal_place = journal::Place::of(&spec.state, identity).filter(|_| is_lasting);
     let source = ConfigSource { read, file: args.config, group };
     let manager =
         Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), source);
     *manager.inventory.failed() = failed_luns;
     let manager = Arc::new(manager);
+    let journal = match journal_place {
+        Some(place) => Journal::start(place, manager.inventory.clone()).await,
+        None => None,
+    };
     started(manager.clone());
     if let Err(error) = manager.start_monitor() {
         tracing::error!(%error, "cannot start the health monitor; LUNs will always be shown as ok");
@@ -390,7 +399,11 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, launch: Lau
             handle.take_leave(LOGOUT_SECONDS).await;
         }
         last_save.await;
-        server.shutdown(GRACE).await
+        let report = server.shutdown(GRACE).await;
+        if let Some(journal) = journal {
+            journal.finish().await;
+        }
+        report
     };
     let failure = stop(ending, signals.next()).await;
     if failure == Some(Exit::Killed) {

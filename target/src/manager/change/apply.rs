@@ -8,7 +8,7 @@ use std::fmt::Display;
 use lunkeep_common::name::IscsiName;
 
 use super::open::Opened;
-use super::{Applied, Change, Origin};
+use super::{Applied, Change, Origin, describe};
 use crate::manager::connections::all_ended;
 use crate::manager::refusal::ApiError;
 use crate::refusal::Code;
@@ -16,6 +16,7 @@ use crate::server::{Excluded, SessionPolicy};
 use crate::settings::model::{LunSource, ServeSpec};
 use crate::settings::paths::real_name;
 use crate::settings::spec::LunAddress;
+use crate::telemetry::events::EventKind;
 use crate::volume::open::server_config::authentication;
 
 /// What the steps have done so far.
@@ -103,6 +104,9 @@ impl Change<'_> {
         if discovery != self.old.discovery_access() || self.is_reload() {
             manager.server.set_discovery_sources(discovery.sources.clone());
             manager.server.set_discovery_authentication(authentication(&discovery.authentication));
+            if let Some(text) = describe::discovery(&self.old.discovery_access(), &discovery) {
+                manager.server.events().record(EventKind::Configuration, "", "", text);
+            }
             manager.configuration.change_running(|running| running.set_access(None, discovery));
         }
         if self.is_reload() {

@@ -17,6 +17,7 @@
 
 mod apply;
 mod check;
+mod describe;
 mod images;
 mod losses;
 mod open;

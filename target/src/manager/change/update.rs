@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::Change;
+use super::{Change, describe};
 use crate::backend::file::ParentFolders;
 use crate::device::{MediumChange, Properties};
 use crate::image::{Disk as _, DiskFormat};
@@ -15,6 +15,7 @@ use crate::settings::lun::{Effect, LunSettings};
 use crate::settings::model::LunSource;
 use crate::settings::spec::LunAddress;
 use crate::tasks;
+use crate::telemetry::events::EventKind;
 use crate::volume::change::online;
 use crate::volume::lun::PreparedLun;
 use crate::volume::open::duplicates::Seen;
@@ -50,6 +51,9 @@ impl Change<'_> {
             tasks::spawn_blocking(move || named.lun.set_cache(cache)).await?.map_err(ApiError::refused)?;
         }
         record(source.clone());
+        if let Some(text) = describe::lun_options(old, new) {
+            manager.server.events().record(EventKind::Configuration, lun, "", text);
+        }
         Ok(())
     }
 }

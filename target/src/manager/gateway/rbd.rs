@@ -280,8 +280,9 @@ pub(crate) async fn snapshot(
     mode: Mode,
 ) -> Result<model::Snapshot, ApiError> {
     let path = named.lun.image().spec.path.clone();
-    let is_invalid =
-        |name: &&String| name.is_empty() || name.contains(['/', '@']) || name.contains(char::is_control);
+    let is_invalid = |name: &&String| {
+        name.trim().is_empty() || name.contains(['/', '@']) || name.contains(char::is_control)
+    };
     if let Some(name) = name.as_ref().filter(is_invalid) {
         return Err(ApiError::malformed(format!("{name:?} cannot be the name of an RBD snapshot")));
     }

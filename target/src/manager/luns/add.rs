@@ -7,7 +7,7 @@ use lunkeep_common::name::IscsiName;
 use crate::manager::change::Proposal;
 use crate::manager::inventory::Named;
 use crate::manager::locks::{Lock, LockError, Scope};
-use crate::manager::model::{AddLun, LunChanged, Mode, NewLun, Outcome};
+use crate::manager::model::{AddLun, LunAdded, Mode, NewLun, Outcome};
 use crate::manager::refusal::ApiError;
 use crate::manager::requests::{free_number, lun_settings};
 use crate::manager::state::Manager;
@@ -33,10 +33,15 @@ impl Addition {
 }
 
 impl Manager {
-    pub(crate) async fn add_lun(&self, request: AddLun, mode: Mode) -> Result<Outcome<LunChanged>, ApiError> {
+    pub(crate) async fn add_lun(&self, request: AddLun, mode: Mode) -> Result<Outcome<LunAdded>, ApiError> {
         let target = self.target_to_extend(request.target.as_deref(), mode)?;
+        // Another export of a served disk takes no space.
+        let space = request.lun.same_as.is_none().then(|| self.space_before());
         let added = self.add_luns(&target, &[request.lun], request.force, mode).await?;
-        Ok(added.map(|luns| luns[0].changed()))
+        Ok(added.map(|luns| {
+            let warning = space.and_then(|space| space.warning(&luns));
+            LunAdded { added: luns[0].changed(), warning }
+        }))
     }
 
     /// Looks up the target that is to get new LUNs.

@@ -52,6 +52,9 @@ pub(crate) struct Cloned {
     pub(crate) clones: Vec<LunChanged>,
     /// The snapshot that was taken of the source, if the clones need it.
     pub(crate) snapshot: Option<String>,
+    /// Says that the clones do not fit their file system once hosts have filled them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<String>,
 }
 
 impl Manager {
@@ -102,6 +105,7 @@ impl Manager {
             ..lun.clone()
         };
         let luns = Vec::from_iter((0..).zip(paths).map(new));
+        let space = self.space_before();
         let mut added = self.add_luns(&target, &luns, force, mode).await;
         // A copy does not need the snapshot.
         let needs_snapshot = |clone: &Named| clone.lun.is_rbd() || clone.lun.disk.chain_depth() > 1;
@@ -118,7 +122,8 @@ impl Manager {
         match added {
             Ok(Outcome::Done(added)) => {
                 let clones = Vec::from_iter(added.iter().map(Named::changed));
-                Ok(Outcome::Done(Cloned { first: clones[0].clone(), clones, snapshot: taken }))
+                let warning = space.warning(&added);
+                Ok(Outcome::Done(Cloned { first: clones[0].clone(), clones, snapshot: taken, warning }))
             }
             Ok(Outcome::DryRun(mut preview)) => {
                 if let Some(snapshot) = snapshot_preview {

@@ -57,6 +57,17 @@ pub(crate) struct LunChanged {
     pub size: u64,
 }
 
+/// A LUN that was added.
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct LunAdded {
+    #[serde(flatten)]
+    pub(crate) added: LunChanged,
+    /// Says that the disk does not fit its file system once hosts have filled it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<String>,
+}
+
 /// A removed LUN.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -360,4 +371,6 @@ pub(crate) struct Event {
     pub(crate) routine: bool,
     /// The node that uses the LUN after the event, if `ownership` is true; null if it is free or released.
     pub(crate) used_by: Option<String>,
+    /// Who made the change: a local user, the web token with its client's address, SIGHUP or the gateway group.
+    pub(crate) user: Option<String>,
 }

@@ -12,8 +12,8 @@ use super::{Claim, Redirect};
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Health {
-    /// `draining` while logins are refused. Otherwise `degraded` if a LUN is stalled or failed, or if `group`
-    /// is `failed`. Otherwise `ok`.
+    /// `draining` while logins are refused. Otherwise `degraded` if a LUN is stalled, failed or out of space, or
+    /// if `group` is `failed`. Otherwise `ok`.
     pub status: String,
     /// Program version.
     pub version: String,
@@ -35,7 +35,7 @@ pub(crate) struct Status {
     pub(crate) version: String,
     /// Process id.
     pub(crate) pid: u32,
-    /// When the server started, in UTC. The numbers of events start over with it.
+    /// When the server started, in UTC. The numbers of events start over with it, unless it stores them.
     #[serde(default)]
     pub(crate) started: String,
     /// Whether logins are refused.
@@ -53,12 +53,30 @@ pub(crate) struct Status {
     #[serde(default)]
     pub(crate) temporary: Vec<String>,
     /// Warnings about initiator ports whose session was replaced by a login from another address in the last
-    /// hour, and about configured paths that a disk has left.
+    /// hour, about logins that were refused in the last five minutes, and about configured paths that a disk has
+    /// left.
     #[serde(default)]
     pub(crate) warnings: Vec<String>,
     /// Everything that needs attention, the severe first.
     #[serde(default)]
     pub(crate) problems: Vec<Problem>,
+    /// The file systems that hold writable images, as of a second ago.
+    #[serde(default)]
+    pub(crate) file_systems: Vec<FileSystemSpace>,
+}
+
+/// The space of a file system.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct FileSystemSpace {
+    /// Where it is mounted.
+    pub(crate) path: PathBuf,
+    /// Its size in bytes.
+    pub(crate) size: u64,
+    /// The bytes that are free.
+    pub(crate) free: u64,
+    /// The bytes that its thin disks would still take if hosts filled them.
+    pub(crate) may_grow: u64,
 }
 
 /// Something that needs attention.
@@ -71,6 +89,8 @@ pub(crate) struct Problem {
     pub(crate) severe: bool,
     /// The problem in words, which may change.
     pub(crate) text: String,
+    /// What to do about it, if `text` does not say so.
+    pub(crate) advice: Option<String>,
 }
 
 /// A target.
@@ -135,7 +155,7 @@ pub(crate) struct ServedLun {
     pub(crate) used_by: Option<String>,
     /// The reservation in words, such as `held by b for group data`; null if there is none.
     pub(crate) summary: Option<String>,
-    /// The use of this disk since the server opened it, up to 64 periods. The last is the present one.
+    /// The use of this disk, up to 64 periods, also before a restart. The last is the present one.
     #[serde(default)]
     pub(crate) timeline: Vec<Period>,
     /// The changes that the LUN does not allow.
@@ -155,6 +175,9 @@ pub(crate) struct Period {
     pub(crate) relay: Option<String>,
     /// Whether the holder of the reservation has no session.
     pub(crate) gone: bool,
+    /// Whether the owner of a claim is logged in, but has stopped sending commands.
+    #[serde(default)]
+    pub(crate) silent: bool,
 }
 
 /// For each change, why it would be refused whatever its parameters; null if nothing is known against it.
@@ -185,6 +208,9 @@ pub(crate) struct LunHealth {
     pub(crate) reads_refused: bool,
     /// Whether writes are refused because the image or a parent was deleted, replaced or overwritten.
     pub(crate) writes_refused: bool,
+    /// Whether writes fail for lack of space. The state is then `low_space`.
+    #[serde(default)]
+    pub(crate) out_of_space: bool,
 }
 
 /// The ownership and path state of a LUN that gateways share.

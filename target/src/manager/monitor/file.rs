@@ -22,6 +22,9 @@ use crate::backend::file::stamps::hash_headers;
 use crate::image::FileKey;
 use crate::lun::health::{Block, Finding, Health, State};
 use crate::manager::file_system::FileSystem;
+use crate::manager::model::FileSystemSpace;
+use crate::manager::space;
+use crate::settings::paths::folder_of;
 use crate::store::files::followed::current_path;
 use crate::volume::lun::PreparedLun;
 
@@ -185,26 +188,28 @@ impl Watch {
         self.result.lock().as_ref().map(|(_, is_low)| *is_low)
     }
 
-    /// Free and total bytes of the file's file system. `None` unless the file is a writable image.
-    pub(super) fn free_space(&self) -> Option<(u64, u64)> {
-        let Role::Image { writer: Some(_), .. } = self.role else { return None };
-        let space = rustix::fs::fstatvfs(&*self.file.upgrade()?).ok()?;
-        Some((space.f_bavail.saturating_mul(space.f_frsize), space.f_blocks.saturating_mul(space.f_frsize)))
+    /// The space of the file's file system. `None` unless the file is a writable image, and no device.
+    pub(super) fn file_system(&self) -> Option<FileSystemSpace> {
+        self.unallocated()?;
+        space::of_file_system(&*self.file.upgrade()?).ok()
     }
 
-    /// By how many bytes writes can still make the file grow.
-    pub(super) fn unallocated(&self) -> u64 {
-        let Role::Image { writer: Some(_), size, .. } = self.role else { return 0 };
-        let found =
-            self.file.upgrade().and_then(|file| stat(&file, StatxFlags::TYPE | StatxFlags::BLOCKS).ok());
-        let regular = found.filter(|found| FileType::from_raw_mode(found.stx_mode.into()).is_file());
-        regular.map_or(0, |found| size.saturating_sub(found.stx_blocks.saturating_mul(512)))
+    /// Where the file's file system is mounted, or else the file's directory.
+    pub(super) fn mount_point(&self) -> PathBuf {
+        let mount = self.file.upgrade().and_then(|file| lunkeep_host::mounts::entry_of(&file));
+        mount.map_or_else(|| folder_of(&self.path).to_owned(), |mount| mount.mount_point)
+    }
+
+    /// By how many bytes writes can still make the file grow. `None` unless it is a writable image, and no device.
+    pub(super) fn unallocated(&self) -> Option<u64> {
+        let Role::Image { writer: Some(_), size, .. } = self.role else { return None };
+        space::unallocated(&*self.file.upgrade()?, size)
     }
 
     /// Checks the file; may block for ever. Returns whether the result has changed.
     pub(super) fn check(&self, volume_is_low: bool) -> bool {
         let Some(file) = self.file.upgrade() else { return false };
-        let is_low = volume_is_low && self.unallocated() > 0;
+        let is_low = volume_is_low && self.unallocated().is_some_and(|bytes| bytes > 0);
         let mut finding =
             self.inspect(&file, &mut self.history.lock()).unwrap_or_else(|error| self.check_failed(&error));
         if is_low && finding.state == State::Ok {

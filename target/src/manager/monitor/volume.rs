@@ -1,8 +1,9 @@
 //! One thread for each file system that holds images. It runs the file checks and watches the free space.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -12,6 +13,7 @@ use parking_lot::Mutex;
 
 use super::file::Watch;
 use crate::lun::health::{Block, Finding, STALL_AFTER, State};
+use crate::manager::model::FileSystemSpace;
 use crate::tasks;
 
 /// A file system is low on space below this percentage of free space, and recovers at `RECOVERED_PERCENT`.
@@ -32,13 +34,13 @@ struct Volume {
     busy: Busy,
     /// Set when a check of all files has changed a result.
     news: Arc<AtomicBool>,
+    /// As of the last check of all files. `None` if no image can grow there.
+    space: Arc<Mutex<Option<FileSystemSpace>>>,
 }
 
 /// When the running check started.
 #[derive(Clone, Default)]
 struct Busy(Arc<Mutex<Option<Instant>>>);
-
-impl Busy {}
 
 impl Volumes {
     /// Starts checking these files, except on file systems that are still busy with the last round. Wakes the
@@ -71,6 +73,17 @@ impl Volumes {
         self.0.values().filter(|volume| volume.news.swap(false, Ordering::AcqRel)).count() > 0
     }
 
+    /// The space of each file system that has writable images.
+    pub(super) fn spaces(&self) -> BTreeMap<u64, FileSystemSpace> {
+        let mut spaces = BTreeMap::new();
+        for (device, volume) in &self.0 {
+            if let Some(space) = volume.space.lock().clone() {
+                spaces.insert(*device, space);
+            }
+        }
+        spaces
+    }
+
     /// Returns a `Stalled` finding if a check on the file system of `file` is hung.
     pub(super) fn stall(&self, file: &Watch) -> Option<Finding> {
         let since = (*self.0.get(&file.key.device)?.busy.0.lock())?;
@@ -90,11 +103,19 @@ impl Volume {
         let (busy, monitor) = (Busy::default(), thread::current());
         let news = Arc::<AtomicBool>::default();
         let (progress, has_news) = (busy.clone(), news.clone());
+        let space = Arc::<Mutex<Option<FileSystemSpace>>>::default();
+        let thread_space = space.clone();
         tasks::spawn_thread("health-check", move || {
             let mut is_low = false;
+            let mut mount_point = None;
             for (files, all) in queue {
                 let mut changed = false;
-                is_low = is_low_on_space(&files, is_low) || is_low && !all;
+                let measured = measure(&files, &mut mount_point);
+                let is_low_now = measured.as_ref().is_some_and(|space| is_low_on_space(space, is_low));
+                is_low = is_low_now || is_low && !all;
+                if all {
+                    *thread_space.lock() = measured;
+                }
                 for file in files {
                     changed |= file.check(is_low);
                     *progress.0.lock() = Some(Instant::now());
@@ -106,19 +127,24 @@ impl Volume {
                 }
             }
         })?;
-        Ok(Self { jobs, busy, news })
+        Ok(Self { jobs, busy, news, space })
     }
 }
 
-fn is_low_on_space(files: &[Arc<Watch>], was_low: bool) -> bool {
-    let Some((free, total)) = files.iter().find_map(|file| file.free_space()) else { return false };
-    is_low(free, total, was_low, || files.iter().map(|file| file.unallocated()).fold(0, u64::saturating_add))
+/// The space of the file system of `files`, and how far they can grow. `mount_point` is looked up only once.
+fn measure(files: &[Arc<Watch>], mount_point: &mut Option<PathBuf>) -> Option<FileSystemSpace> {
+    let mut space = files.iter().find_map(|file| file.file_system())?;
+    space.path = mount_point.get_or_insert_with(|| files[0].mount_point()).clone();
+    for file in files {
+        space.may_grow = space.may_grow.saturating_add(file.unallocated().unwrap_or(0));
+    }
+    Some(space)
 }
 
 /// Whether free space is below the threshold, and the images could grow enough to exhaust it.
-fn is_low(free: u64, total: u64, was_low: bool, unallocated: impl FnOnce() -> u64) -> bool {
+fn is_low_on_space(space: &FileSystemSpace, was_low: bool) -> bool {
     let percent = if was_low { RECOVERED_PERCENT } else { LOW_PERCENT };
-    free < total / 100 * percent && free / percent * LOW_PERCENT < unallocated()
+    space.free < space.size / 100 * percent && space.free / percent * LOW_PERCENT < space.may_grow
 }
 
 #[cfg(test)]
@@ -136,11 +162,8 @@ mod tests {
             (900, 800, true, true),
             (0, 0, true, false),
         ] {
-            assert_eq!(
-                is_low(free, 10_000, was_low, || unallocated),
-                expected,
-                "{free} {unallocated} {was_low}"
-            );
+            let space = FileSystemSpace { path: PathBuf::new(), size: 10_000, free, may_grow: unallocated };
+            assert_eq!(is_low_on_space(&space, was_low), expected, "{free} {unallocated} {was_low}");
         }
     }
 }

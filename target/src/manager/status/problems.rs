@@ -1,50 +1,71 @@
 //! Finds what needs attention in a status.
 
 use crate::lun::health::State;
-use crate::manager::model::{Problem, ServedLun, Target};
+use crate::manager::model::{LunHealth, Problem, ServedLun, Target};
 use crate::volume::lun::FailedLuns;
 
 /// The problems of all LUNs and the server's `warnings`, the severe first.
 pub(in crate::manager) fn of(targets: &[Target], failed: &FailedLuns, warnings: &[String]) -> Vec<Problem> {
-    let mut all =
-        Vec::from_iter(warnings.iter().map(|text| Problem { lun: None, severe: false, text: text.clone() }));
+    let mut all = Vec::from_iter(warnings.iter().cloned().map(minor));
     for target in targets {
-        let served = target.luns.iter().flat_map(|lun| of_lun(lun).map(|problem| (lun.number, problem)));
-        all.extend(served.map(|(number, (severe, text))| Problem {
-            lun: Some(format!("{}/{number}", target.name)),
-            severe,
-            text,
-        }));
+        for lun in &target.luns {
+            for problem in of_lun(lun) {
+                all.push(Problem { lun: Some(format!("{}/{}", target.name, lun.number)), ..problem });
+            }
+        }
     }
     for (lun, failed) in failed {
-        all.push(Problem {
-            lun: Some(lun.to_string()),
-            severe: true,
-            text: format!("not served: {}", failed.refusal.cause),
-        });
+        let problem = severe(format!("not served: {}", failed.refusal.cause));
+        all.push(Problem { lun: Some(lun.to_string()), ..problem });
     }
     all.sort_by_key(|problem| !problem.severe);
     all
 }
 
-/// Each problem, and whether it is severe.
-fn of_lun(lun: &ServedLun) -> impl Iterator<Item = (bool, String)> {
-    let health = lun.health.as_ref().and_then(|health| {
-        let state = State::ALL.into_iter().find(|state| state.name() == health.state)?;
-        let text = match (state, &health.reason) {
-            (State::Ok, warning) => warning.clone()?,
-            (_, Some(reason)) => format!("{}: {reason}", state.label()),
-            (_, None) => state.label().into(),
-        };
-        Some((state >= State::Stalled, text))
-    });
-    let reservations =
-        lun.reservations_lost.then(|| (true, "its reservations are lost, so all I/O is refused".into()));
-    let writes = (!lun.lost_writes.is_empty()).then(|| {
+fn of_lun(lun: &ServedLun) -> Vec<Problem> {
+    let mut problems = Vec::from_iter(lun.health.as_ref().and_then(of_health));
+    if lun.reservations_lost {
+        let advice = "once no fenced node is running, clear the reservations".into();
+        let problem = severe("its reservations are lost, so all I/O is refused".into());
+        problems.push(Problem { advice: Some(advice), ..problem });
+    }
+    if !lun.lost_writes.is_empty() {
         let hosts = lun.lost_writes.join(", ");
-        (true, format!("writes of {hosts} may be lost; unmount the disk and log in again there"))
-    });
-    let is_impaired = lun.timeline.last().is_some_and(|now| now.gone || now.relay.is_some());
-    let holder = lun.summary.clone().filter(|_| is_impaired).map(|text| (false, text));
-    [health, reservations, writes, holder].into_iter().flatten()
+        problems
+            .push(severe(format!("writes of {hosts} may be lost; unmount the disk and log in again there")));
+    }
+    problems.extend(of_holder(lun));
+    problems
+}
+
+fn of_health(health: &LunHealth) -> Option<Problem> {
+    let state = State::ALL.into_iter().find(|state| state.name() == health.state)?;
+    let text = match (state, &health.reason) {
+        (State::Ok, warning) => warning.clone()?,
+        (_, Some(reason)) => format!("{}: {reason}", state.label()),
+        (_, None) => state.label().into(),
+    };
+    Some(if state >= State::Stalled || health.out_of_space { severe(text) } else { minor(text) })
+}
+
+fn of_holder(lun: &ServedLun) -> Option<Problem> {
+    let now = lun.timeline.last()?;
+    let advice = if now.gone {
+        Some("start that node, or another that takes over; if neither will come, clear the reservation")
+    } else if now.silent {
+        Some("resume or restart that node, or start another that takes over")
+    } else if now.relay.is_some() {
+        None
+    } else {
+        return None;
+    };
+    Some(Problem { advice: advice.map(Into::into), ..minor(lun.summary.clone()?) })
+}
+
+const fn minor(text: String) -> Problem {
+    Problem { lun: None, severe: false, text, advice: None }
+}
+
+const fn severe(text: String) -> Problem {
+    Problem { lun: None, severe: true, text, advice: None }
 }

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use lunkeep_common::name::IscsiName;
-use lunkeep_common::scsi::persistent::ReservationType;
 
 use crate::manager::gateway::rbd::confirm_reservations;
 use crate::manager::inventory::Named;
@@ -71,6 +70,7 @@ impl Manager {
             targets,
             memory: Some(Memory { budget: memory.budget, used: memory.used }),
             warnings,
+            file_systems: self.monitor.file_systems.lock().values().cloned().collect(),
             has_config_file: self.configuration.file.is_some(),
             temporary: self.configuration.describe_temporary(),
         })
@@ -295,6 +295,7 @@ impl Manager {
             summary: Some(event.summary.text),
             routine: event.summary.is_routine,
             used_by: event.used_by,
+            user: event.user,
         });
         Ok(model::Events { events: events.collect(), last })
     }
@@ -310,8 +311,8 @@ pub(crate) fn missing_address(portal: SocketAddr) -> Option<String> {
     })
 }
 
-fn period(Period { since, node, relay, is_gone }: Period) -> model::Period {
-    model::Period { since: timestamp(since), node, relay, gone: is_gone }
+fn period(Period { since, node, relay, is_gone, is_silent }: Period) -> model::Period {
+    model::Period { since: timestamp(since), node, relay, gone: is_gone, silent: is_silent }
 }
 
 fn reserved_lun(
@@ -339,22 +340,11 @@ fn reserved_lun(
         path,
         generation: record.generation,
         kind: reservation.map(|reservation| reservation.kind as u8),
-        type_name: reservation.map(|reservation| type_name(reservation.kind).to_owned()),
+        type_name: reservation.map(|reservation| reservation.kind.to_string()),
         holder: holder_of(record),
         claim: None,
         lost: record.lost,
         registrations: registrations.collect(),
-    }
-}
-
-pub(crate) const fn type_name(kind: ReservationType) -> &'static str {
-    match kind {
-        ReservationType::WriteExclusive => "write exclusive",
-        ReservationType::ExclusiveAccess => "exclusive access",
-        ReservationType::WriteExclusiveRegistrantsOnly => "write exclusive, registrants only",
-        ReservationType::ExclusiveAccessRegistrantsOnly => "exclusive access, registrants only",
-        ReservationType::WriteExclusiveAllRegistrants => "write exclusive, all registrants",
-        ReservationType::ExclusiveAccessAllRegistrants => "exclusive access, all registrants",
     }
 }
 

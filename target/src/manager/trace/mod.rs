@@ -12,7 +12,7 @@ use super::model;
 use super::refusal::ApiError;
 use super::state::Manager;
 
-use super::status::views::{holder_name, type_name};
+use super::status::views::holder_name;
 use crate::device::reservation::Relation;
 use crate::limits::{EVENTS_WAIT_MAX, TRACE_ANSWER_LEN};
 use crate::refusal::Code;
@@ -68,7 +68,7 @@ fn standing(Standing { relation, reservation }: &Standing) -> String {
     };
     match reservation {
         None => format!("{sender}, no reservation is held"),
-        Some(own) if *relation == Relation::Holder => format!("{sender}: {}", type_name(own.kind)),
-        Some(own) => format!("{sender}, held by {}: {}", holder_name(own), type_name(own.kind)),
+        Some(own) if *relation == Relation::Holder => format!("{sender}: {}", own.kind),
+        Some(own) => format!("{sender}, held by {}: {}", holder_name(own), own.kind),
     }
 }

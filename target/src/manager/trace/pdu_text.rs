@@ -4,9 +4,9 @@ use bytes::Bytes;
 use lunkeep_common::pdu::{
     BHS_LEN, Bhs, Header, InitiatorHeader, InitiatorPdu, RawPdu, ScsiCommand, TargetHeader, TargetPdu,
 };
+use lunkeep_common::scsi::Sense;
 use lunkeep_common::scsi::opcode_table::{Lookup, MediumAccess, lookup};
 use lunkeep_common::scsi::persistent::Key;
-use lunkeep_common::scsi::{Sense, Status};
 
 /// Describes a PDU, given without digests.
 pub(crate) fn text(bytes: &Bytes, from_initiator: bool) -> String {
@@ -74,12 +74,12 @@ fn of_target(pdu: &TargetPdu) -> String {
         TargetHeader::NopIn(own) => format!(" itt {:x} ttt {:x}", own.itt.0, own.ttt.0),
         TargetHeader::ScsiResponse(own) => {
             let sense = pdu.data.get(2..).and_then(Sense::decode).map(|sense| format!(", {sense}"));
-            format!(" itt {:x}: {}{}", own.itt.0, status(own.status), sense.unwrap_or_default())
+            format!(" itt {:x}: {}{}", own.itt.0, own.status, sense.unwrap_or_default())
         }
         TargetHeader::TaskManagementResponse(own) => format!(" itt {:x}: {:?}", own.itt.0, own.response),
         TargetHeader::TextResponse(own) => format!(" itt {:x}: {}", own.itt.0, keys(&pdu.data)),
         TargetHeader::DataIn(own) => {
-            let end = own.status.as_ref().map(|end| format!(": {}", status(end.status)));
+            let end = own.status.as_ref().map(|end| format!(": {}", end.status));
             format!(
                 " itt {:x} datasn {} offset {}{}",
                 own.itt.0,
@@ -102,19 +102,6 @@ fn of_target(pdu: &TargetPdu) -> String {
 }
 
 /// The standard's name of a status.
-const fn status(status: Status) -> &'static str {
-    match status {
-        Status::Good => "GOOD",
-        Status::CheckCondition => "CHECK CONDITION",
-        Status::ConditionMet => "CONDITION MET",
-        Status::Busy => "BUSY",
-        Status::ReservationConflict => "RESERVATION CONFLICT",
-        Status::TaskSetFull => "TASK SET FULL",
-        Status::AcaActive => "ACA ACTIVE",
-        Status::TaskAborted => "TASK ABORTED",
-    }
-}
-
 fn keys(data: &[u8]) -> String {
     String::from_utf8_lossy(data).trim_end_matches('\0').replace('\0', " ").escape_debug().to_string()
 }

@@ -161,7 +161,7 @@ impl Authentication {
     }
 
     /// The users and the target's own credential.
-    pub(crate) fn credentials(&self) -> impl Iterator<Item = &Credential> {
+    pub fn credentials(&self) -> impl Iterator<Item = &Credential> {
         self.users().iter().chain(self.mutual())
     }
 }

@@ -213,6 +213,10 @@ pub enum VolumeError {
     Recovery { path: PathBuf, source: Box<OpenError> },
     #[error("{0:?} cannot be part of a file name")]
     SnapshotName(String),
+    #[error(
+        "the name of a snapshot cannot be only spaces, or empty; give another, or none for the next number"
+    )]
+    BlankSnapshotName,
     #[error("{}", self.explain())]
     SnapshotExists(PathBuf),
     #[error("it has the snapshot {0}; delete its snapshots first")]

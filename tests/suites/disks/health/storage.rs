@@ -57,6 +57,33 @@ fn low_space_raises_unit_attention_only_on_thin_luns() {
 }
 
 #[test]
+#[ignore = "system tier"] // It mounts a file system.
+fn refused_writes_are_worse_than_low_space() {
+    let folder = Folder::new();
+    let Some(host) = Mount::tmpfs(&folder, "32M") else { return };
+    let disks = [format!("{},size=64M", host.name("thin.raw"))];
+    let mut probe = Probe::serve_with(PROGRAMS, &disks, &["--state", &folder.name("state")]);
+    fs::write(host.name("filler"), vec![1; 29 << 20]).unwrap();
+    probe.await_health(0, "low_space", "less than 10% free");
+    assert_eq!(probe.get("/health?strict=true").status, 200);
+    let events_before = probe.events().len();
+
+    fs::write(host.name("rest"), vec![1; 4 << 20]).unwrap_err();
+    lunkeep_tests::process::wait_until("the strict check fails", || {
+        assert!(probe.write(0, 7).is_some());
+        probe.get("/health?strict=true").status == 503
+    });
+    assert_eq!(probe.health(0)["out_of_space"], true);
+    assert!(probe.events().len() > events_before);
+
+    folder.shell(&format!("rm {} {}", host.name("filler"), host.name("rest")));
+    probe.await_health(0, "ok", "");
+    assert_eq!(probe.write(0, 7), None);
+    assert_eq!(probe.get("/health?strict=true").status, 200);
+    probe.stop();
+}
+
+#[test]
 #[ignore = "system tier"]
 fn failed_fsync_fails_lun_until_reopen() {
     let folder = Folder::new();

@@ -7,6 +7,7 @@ mod devices;
 mod examples;
 mod fences;
 mod fixture;
+mod history;
 mod images;
 mod initiator;
 mod interface;

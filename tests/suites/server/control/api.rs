@@ -147,6 +147,7 @@ fn every_route_matches_openapi() {
         ("GET", "/v1/targets/login".into(), Value::Null),
         ("GET", format!("/v1/reservations?lun={IQN}/0"), Value::Null),
         ("GET", "/v1/reservations/history?lun=0&limit=5".into(), Value::Null),
+        ("POST", "/v1/reservations/clear".into(), serde_json::json!({"lun": "0", "force": true})),
         ("GET", "/v1/events?after=0&wait=1&limit=9".into(), Value::Null),
         ("POST", "/v1/luns".into(), serde_json::json!({"path": more, "size": 1 << 20, "number": 7})),
         ("POST", "/v1/luns/grow".into(), serde_json::json!({"lun": "7", "size": 2 << 20})),
@@ -283,7 +284,7 @@ fn every_route_matches_openapi() {
 fn invalid_requests_change_nothing() {
     let served = serve();
     local(&served).ask("POST", "/v1/luns/eject", Some(r#"{"lun": "1"}"#));
-    let before = local(&served).ask("GET", "/v1/status", None).body;
+    let before = status_without_space(&served);
     let long = format!("{{\"lun\": \"{}\"}}", "x".repeat(300 << 10));
     for (method, path, body, status, part) in [
         (
@@ -336,7 +337,7 @@ fn invalid_requests_change_nothing() {
             assert_matches_openapi(method, path, &reply);
         }
     }
-    assert_eq!(local(&served).ask("GET", "/v1/status", None).body, before);
+    assert_eq!(status_without_space(&served), before);
     served.target.stop();
 }
 
@@ -362,7 +363,7 @@ fn tcp_listener_requires_token() {
         assert_eq!(change.status, 401);
         for public in ["/", "/status.css", "/status.js", "/health", "/openapi.json"] {
             let reply = ask(token, public);
-            assert!(reply.status == 200 && !reply.body.contains("a.vhdx"), "{public}");
+            assert!(reply.status == 200 && !reply.body.contains(&served.folder.name("a.vhdx")), "{public}");
         }
     }
     assert_eq!(
@@ -618,4 +619,11 @@ fn watch_prints_only_changes() {
     watch.wait_for_output(|lines| lines.iter().any(|line| line.contains("0x800000000077")).then_some(()));
     drop((watch, events, peer));
     target.stop();
+}
+
+/// Other tests change the free space of the file system.
+fn status_without_space(served: &Served) -> Value {
+    let mut status = local(served).ask("GET", "/v1/status", None).json();
+    status["file_systems"].take();
+    status
 }

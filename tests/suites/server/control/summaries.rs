@@ -4,44 +4,8 @@ use lunkeep_tests::http::Door;
 use lunkeep_tests::served::Served;
 use serde_json::json;
 
+use super::nodes::*;
 use super::*;
-
-const REGISTER: u8 = 6;
-const RESERVE: u8 = 1;
-const RELEASE: u8 = 2;
-const CLEAR: u8 = 3;
-const PREEMPT_AND_ABORT: u8 = 5;
-
-/// The keys of whole-disk claims in cluster 7.
-const CLAIM_A: u64 = 0x0007_0015_0000_0001;
-const PARKED_A: u64 = 0x0007_0016_0000_0001;
-const CLAIM_B: u64 = 0x0007_0025_0000_0002;
-
-fn login(served: &Served, host: &str, isid: u16, alias: Option<&str>) -> Peer {
-    let name = format!("iqn.2026-11.org.example:{host}");
-    let mut keys = vec![("InitiatorName", &*name)];
-    keys.extend(alias.map(|alias| ("InitiatorAlias", alias)));
-    Peer::login_with(served.target.portal(), &served.target.iqn(), isid, &keys).unwrap()
-}
-
-#[track_caller]
-fn send(peer: &mut Peer, action: u8, key: u64, action_key: u64) {
-    assert!(peer.is_ready(0));
-    assert_eq!(peer.reserve_out(0, action, key, action_key, 0), 0);
-}
-
-fn text(served: &Served, line: &str) -> String {
-    PROGRAMS
-        .target(["ctl", "--socket", served.target.socket()].into_iter().chain(line.split(' ')))
-        .expect_success()
-}
-
-/// The sentences that are not routine.
-fn story(served: &Served) -> Vec<String> {
-    let events = served.ctl("events");
-    let notable = events["events"].as_array().unwrap().iter().filter(|event| event["routine"] == false);
-    notable.map(|event| event["summary"].as_str().unwrap().to_owned()).collect()
-}
 
 fn wait_for_endings(served: &Served, count: usize) {
     wait_until("the sessions have ended", || {

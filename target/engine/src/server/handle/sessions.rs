@@ -167,10 +167,11 @@ impl ServerHandle {
         Ok(RemovedTarget { sessions: ended, last })
     }
 
-    /// Warnings about initiator ports that were recently used from two addresses.
+    /// Warnings about initiator ports that were recently used from two addresses, and about refused logins.
     #[doc(hidden)]
     pub fn warnings(&self) -> Vec<String> {
-        self.shared.duplicates.warnings(Instant::now())
+        let now = Instant::now();
+        [self.shared.duplicates.warnings(now), self.shared.refused_logins.warnings(now)].concat()
     }
 
     /// The disk that each initiator last saw under each LUN number.

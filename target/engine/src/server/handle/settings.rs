@@ -85,6 +85,7 @@ impl ServerHandle {
         let TargetSettings { alias, authentication, access, redirect } = settings;
         let logins = LoginPolicy::new(authentication, access);
         let excluded = self.set_target(name, (alias, redirect), logins, SessionPolicy::End { again }).await?;
+        self.shared.events.record(EventKind::Configuration, name, "", "target changed");
         Ok(self.end_excluded(excluded, None).await)
     }
 
@@ -129,7 +130,6 @@ impl ServerHandle {
         };
         drop(change_lock);
         tracing::info!(target = %name, sessions = sessions.len(), "target changed");
-        self.shared.events.record(EventKind::Configuration, name, "", "target changed");
         let draining = kept.iter().map(|session| Remaining(session.drains().clone())).collect();
         Ok(Excluded { sessions, draining })
     }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort, Tsih};
 
@@ -12,7 +12,7 @@ use crate::device::reservation::Record;
 use crate::iscsi::trace::{TooManyTraces, Traced};
 use crate::telemetry::counters::{CommandTotals, Totals};
 use crate::telemetry::events::Events;
-use crate::telemetry::holders::Usage;
+use crate::telemetry::holders::{Period, Usage};
 use crate::topology::config::{PortalGroups, Redirect};
 
 /// The current status of a target.
@@ -136,6 +136,25 @@ impl ServerHandle {
         let unit = self.unit_at(target, number)?;
         let record = || Arc::new(unit.lock().reservation_record().clone());
         Some(unit.keeper.reports.usage(|| (!unit.keeper.is_writing()).then(record)))
+    }
+
+    /// Adds who used a LUN during earlier runs of the server.
+    #[doc(hidden)]
+    pub fn restore_usage(&self, target: &IscsiName, number: u16, earlier: Vec<Period>) {
+        if let Some(unit) = self.unit_at(target, number) {
+            unit.keeper.reports.timeline().restore(earlier);
+        }
+    }
+
+    /// Records an event if the owner of a LUN's claim has stopped or resumed sending commands. Call it about once
+    /// a second.
+    #[doc(hidden)]
+    pub fn check_owner(&self, target: &IscsiName, number: u16) {
+        let events = &self.shared.events;
+        let Some(unit) = self.unit_at(target, number) else { return };
+        if let Some(text) = unit.keeper.reports.timeline().check_owner(&events.ports, Instant::now()) {
+            events.health_changed(format_args!("{target}/{number}"), text);
+        }
     }
 
     /// All targets, sorted by name.

@@ -381,7 +381,7 @@ impl Reservations {
             // Let another gateway's change run ahead of the pending command, because it is already in effect
             // on that gateway. A change that aborts commands must still wait.
             Request::Follow(_) => return decided.abort.is_empty(),
-            Request::Reserve | Request::Release => return false,
+            Request::Reserve | Request::Release | Request::Clear { .. } => return false,
         };
         let (old, new) = (&self.gate.record, &decided.next.record);
         let leaves_alone = match out.action {

@@ -27,6 +27,7 @@
 
 mod follow;
 mod gate;
+mod operator;
 mod request;
 
 use std::collections::HashSet;
@@ -542,6 +543,7 @@ impl LogicalUnit {
         }
         match request {
             Request::Follow(followed) => Ok(Decided::follow(followed)),
+            Request::Clear { generation } => self.decide_clear(*generation),
             Request::Out(out) => {
                 self.claims.check(out).map_err(Completion::check_condition)?;
                 // Checked here and not on arrival, because the command may have waited for the fence.

@@ -23,6 +23,8 @@ pub(in super::super) enum Request {
     Release,
     /// A change from another gateway.
     Follow(Box<RemoteChange>),
+    /// The operator removes all reservations, if PRGENERATION is still `generation`.
+    Clear { generation: Option<u32> },
 }
 
 impl Request {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use lunkeep_common::name::IscsiName;
 
 use crate::device::Properties;
+use crate::manager::change::describe;
 use crate::manager::change::open::Opened;
 use crate::manager::connections::sessions_ended;
 use crate::manager::gateway::known;
@@ -21,6 +22,7 @@ use crate::settings::access::AccessRules;
 use crate::settings::model::{LunSource, ServeSpec, TargetSpec};
 use crate::settings::spec::LunAddress;
 use crate::store::medium::MediumState;
+use crate::telemetry::events::EventKind;
 use crate::topology::target::LunConfig;
 use crate::volume::lun::{PreparedLun, PreparedTarget};
 use crate::volume::open::PendingLun;
@@ -217,6 +219,11 @@ impl Manager {
         self.numbers.remember();
         let excluded =
             self.server.set_target(name, (alias.clone(), redirect.clone()), policy, sessions).await?;
+        if let Some(text) =
+            self.configuration.running().target(name).and_then(|old| describe::target(old, settings))
+        {
+            self.server.events().record(EventKind::Configuration, name, "", text);
+        }
         self.configuration.change_running(|running| {
             if let Some(target) = running.target_mut(name) {
                 *target = TargetSpec { luns: std::mem::take(&mut target.luns), ..settings.clone() };

@@ -409,7 +409,8 @@ pub fn parent_has_moved(children: &[PathBuf], parent: &Path) -> String {
 pub fn snapshot_path(image: &Path, name: Option<&str>) -> Result<PathBuf, VolumeError> {
     let named = |name: &str| snapshots::file_of(image, name);
     let path = match name {
-        Some(name) if name.is_empty() || name.contains(['/', '\\', '\0']) => {
+        Some(name) if name.trim().is_empty() => return Err(VolumeError::BlankSnapshotName),
+        Some(name) if name.contains(['/', '\\', '\0']) => {
             return Err(VolumeError::SnapshotName(name.into()));
         }
         Some(name) => named(name),

@@ -227,6 +227,7 @@ impl VolumeError {
             | Self::ParentFormat { .. }
             | Self::ChildSize { .. }
             | Self::SnapshotName(_)
+            | Self::BlankSnapshotName
             | Self::VhdBlockSize(_) => Code::InvalidRequest,
             Self::OtherFormat { .. } | Self::OutsideOva | Self::PackedDescriptor { .. } => Code::InvalidImage,
             Self::OtherDriver { .. } | Self::RawParent(_) | Self::NoParent(_) | Self::NoDirectIo { .. } => {
