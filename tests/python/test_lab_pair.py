@@ -28,7 +28,7 @@ ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
 cp ~/.ssh/id_ed25519.pub ~/.ssh/authorized_keys
 printf '%s\\n' 'StrictHostKeyChecking accept-new' 'ControlMaster auto' 'ControlPath /run/ssh-%h' 'ControlPersist 20' >~/.ssh/config"""
 # An emulated host that cannot get its share of the processor needs more than the default.
-WATCHDOG = int(os.environ.get("LUNKEEP_PAIR_WATCHDOG", "5"))
+WATCHDOG = int(os.environ.get("LUNKEEP_PAIR_WATCHDOG", "20"))
 ROUNDS = int(os.environ.get("LUNKEEP_PAIR_ROUNDS", "5"))
 TIMEOUT = 600
 ADDRESS = "10.86.0.100"
@@ -235,6 +235,22 @@ def test_failover_is_a_pause(pair: Pair, fault: Callable[[Pair], None]) -> None:
     for name in pair.writers:
         seconds = [round(outage[name], 1) for outage in outages]
         print(f"{fault.__name__}, {name}: median {statistics.median(seconds)} s of {seconds}")
+
+
+def test_short_stalls_reset_no_host(pair: Pair) -> None:
+    boots = [host.run("cat /proc/sys/kernel/random/boot_id").output for host in pair.hosts]
+    active = pair.active
+    for seconds in (1, 2, 3):
+        for host in pair.hosts:
+            pair.network.partition(host)
+        time.sleep(seconds)
+        pair.network.heal()
+        # A host that has lost its quorum resets itself only after this long.
+        time.sleep(WATCHDOG + 10)
+        pair.settle()
+        print(f"stall of {seconds} s:", pair.verify())
+    assert pair.active is active
+    assert [host.run("cat /proc/sys/kernel/random/boot_id").output for host in pair.hosts] == boots
 
 
 def test_active_host_outlasts_reboots_of_the_standby(pair: Pair) -> None:

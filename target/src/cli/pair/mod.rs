@@ -4,6 +4,7 @@
 mod files;
 mod init;
 mod monitor;
+mod timers;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

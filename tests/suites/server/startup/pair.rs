@@ -103,6 +103,7 @@ fn every_lun_is_write_through_under_the_agent() {
     host.ctl("lun update 0 write_through=false").expect_success();
     for _ in 0..2 {
         assert_eq!([0, 1, 2].map(|lun| host.has_write_cache(lun)), [false; 3]);
+        assert_eq!(host.ctl("status").expect_success().matches("write_through").count(), 3);
         for (action, code) in [("monitor", 0), ("validate-all", 0), ("stop", 0), ("monitor", 7), ("start", 0)]
         {
             host.expect(action, code);
@@ -246,10 +247,79 @@ fn init_refuses_a_wrong_description() {
         (",/dev/sdb", ",sdb", "in /dev"),
         (",/dev/sdb", "", "NAME,ADDR,DEVICE"),
         (" --allow-from 192.0.2.0/24", "", "--allow-initiator"),
+        ("2.2,/dev/sdb", "2.2,/dev/sdb,198.51.100.2", "both hosts an address"),
+        ("/dev/sdb", "/dev/sdb,198.51.100.2", "of its own"),
+        ("192.0.2.100", "192.0.2.100/33", "prefix length"),
+        ("init out", "init out --name a;b", "letters"),
+        ("init out", "init out --watchdog-timeout 5", "10..=60"),
     ] {
         let outcome = PROGRAMS.target_in(&folder, &INIT.replace(right, wrong));
         assert!(outcome.code() == Some(2) && outcome.stderr.contains(reason), "{wrong}: {outcome}");
         assert!(!folder.file("out").exists());
+    }
+}
+
+/// The value after `key` in a file that `pair init` has written.
+fn setting(folder: &Folder, file: &str, key: &str) -> String {
+    let text = fs::read_to_string(folder.file(&format!("out/{file}"))).unwrap();
+    let rest = text.split(key).nth(1).unwrap_or_else(|| panic!("{file} lacks {key}"));
+    rest.split_whitespace().next().unwrap().into()
+}
+
+const COROSYNC: &str = "etc/corosync/corosync.conf";
+
+#[test]
+fn timers_keep_the_relations_that_their_programs_need() {
+    for flag in ["", " --watchdog-timeout 10", " --watchdog-timeout 60"] {
+        let folder = Folder::new();
+        PROGRAMS.target_in(&folder, &format!("{INIT}{flag}")).expect_success();
+        let number = |file, key| setting(&folder, file, key).parse::<u32>().unwrap();
+        // With less than corosync's defaults, a short stall of the network takes the quorum from both hosts.
+        let corosync = fs::read_to_string(folder.file("out").join(COROSYNC)).unwrap();
+        assert!(!corosync.contains("token") && !corosync.contains("consensus"), "{corosync}");
+
+        let watchdog = number("etc/default/sbd", "SBD_WATCHDOG_TIMEOUT=");
+        let fencing = number("pacemaker.crm", "stonith-watchdog-timeout=");
+        let delay = number("etc/default/sbd", "SBD_DELAY_START=");
+        assert!(3 * number(COROSYNC, " timeout: ") <= number(COROSYNC, "sync_timeout: "));
+        assert!(number(COROSYNC, "sync_timeout: ") <= (watchdog - 5) * 1000);
+        assert!(fencing >= 2 * watchdog && number("pacemaker.crm", "stonith-timeout=") > fencing);
+        assert!(delay > fencing + 6);
+        assert!(number("etc/systemd/system/sbd.service.d/lunkeep.conf", "TimeoutStartSec=") > delay);
+    }
+}
+
+#[test]
+fn each_pair_has_its_own_name_and_networks() {
+    let folders = [Folder::new(), Folder::new(), Folder::new()];
+    PROGRAMS.target_in(&folders[0], INIT).expect_success();
+    PROGRAMS.target_in(&folders[1], INIT).expect_success();
+    assert_ne!(
+        setting(&folders[0], COROSYNC, "cluster_name:"),
+        setting(&folders[1], COROSYNC, "cluster_name:")
+    );
+
+    let line = INIT
+        .replace("2.1,/dev/sdb", "2.1,/dev/sdb,198.51.100.1")
+        .replace("2.2,/dev/sdb", "2.2,/dev/sdb,198.51.100.2")
+        .replace("192.0.2.100", "192.0.2.100/24 --interface eth1 --name lab");
+    PROGRAMS.target_in(&folders[2], &line).expect_success();
+    assert_eq!(setting(&folders[2], COROSYNC, "cluster_name:"), "lab");
+    assert_eq!(setting(&folders[2], COROSYNC, "ring1_addr:"), "198.51.100.1");
+    assert_eq!(setting(&folders[2], "pacemaker.crm", "cidr_netmask="), "24");
+    assert_eq!(setting(&folders[2], "pacemaker.crm", "nic="), "eth1");
+}
+
+#[test]
+fn init_refuses_drbd_9() {
+    for (version, is_accepted) in [("9.2.12", false), ("8.4.11", true)] {
+        let folder = Folder::new();
+        folder.write_program("modinfo", format!("#!/bin/sh\necho {version}\n"));
+        let mut command = Command::new(PROGRAMS.target);
+        command.args(INIT.split_whitespace()).current_dir(folder.path()).env("PATH", folder.path());
+        let outcome = run(&mut command, TIMEOUT);
+        assert_eq!(outcome.stderr.contains("DRBD 9"), !is_accepted, "{outcome}");
+        assert_eq!(folder.file("out").exists(), is_accepted);
     }
 }
 
