@@ -112,6 +112,8 @@ impl Journal {
 
     /// Saves the last events of a server that stops.
     pub(crate) async fn finish(self: Arc<Self>) {
+        // A start without this event before it follows a crash.
+        self.inventory.server.events().record(EventKind::Health, "", "", "the server stopped");
         drop(tokio::time::timeout(PATIENCE, tasks::spawn_blocking(move || self.save())).await);
     }
 

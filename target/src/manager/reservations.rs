@@ -43,11 +43,12 @@ impl Manager {
     ) -> Result<Outcome<ReservationsCleared>, ApiError> {
         // The LUN is not locked, because a fence must not wait for a long change such as a conversion.
         let named = self.inventory.named(&request.lun)?;
-        let registrants = self.registrants(&named).await?;
+        self.refuse_live_owner(&named)?;
+        let nodes = self.nodes_of(&named).await?;
         if !request.force {
-            return Err(unconfirmed(&named, &registrants));
+            return Err(unconfirmed(&named, &nodes));
         }
-        let registrants = Vec::from_iter(registrants.into_keys());
+        let registrants = Vec::from_iter(nodes.registered.into_keys());
         let mut effect = "reservation cleared".to_owned();
         if !registrants.is_empty() {
             effect += &format!(", with the registrations of {}", registrants.join(", "));
@@ -61,30 +62,57 @@ impl Manager {
         Ok(Outcome::Done(ReservationsCleared { lun: named.name(), registrants }))
     }
 
-    /// The nodes that are registered, and whether each is logged in.
-    async fn registrants(&self, named: &Named) -> Result<BTreeMap<String, bool>, ApiError> {
-        let found = self.reservations(ReservationsQuery { lun: Some(named.address().to_string()) }).await?;
-        let mut registrants = BTreeMap::new();
-        for registration in found.luns.into_iter().flat_map(|lun| lun.registrations) {
-            let node = registration.node.unwrap_or(registration.initiator);
-            *registrants.entry(node).or_default() |= registration.logged_in;
+    /// A standby that finds the disk free starts at once, while the owner's service would still be running.
+    fn refuse_live_owner(&self, named: &Named) -> Result<(), ApiError> {
+        let usage = self.server.usage(&named.target, named.number).unwrap_or_default();
+        if !usage.has_live_owner {
+            return Ok(());
         }
-        Ok(registrants)
+        let held = usage.summary.unwrap_or_default();
+        let cause =
+            format!("LUN {} is {held}, which still responds, so its reservation is not stale", named.name());
+        Err(ApiError::conflict(Code::Reserved, cause)
+            .advise("stop that node's claim")
+            .advise("claim the disk on another node with --force, which waits for the owner to stop"))
+    }
+
+    async fn nodes_of(&self, named: &Named) -> Result<Nodes, ApiError> {
+        let found = self.reservations(ReservationsQuery { lun: Some(named.address().to_string()) }).await?;
+        let mut nodes = Nodes::default();
+        for lun in found.luns {
+            nodes.fenced.extend(lun.fenced);
+            for registration in lun.registrations {
+                let node = registration.node.unwrap_or(registration.initiator);
+                *nodes.registered.entry(node).or_default() |= registration.logged_in;
+            }
+        }
+        Ok(nodes)
     }
 }
 
-fn unconfirmed(named: &Named, registrants: &BTreeMap<String, bool>) -> ApiError {
+/// The nodes that clearing a LUN affects.
+#[derive(Default)]
+struct Nodes {
+    /// Each with whether it is logged in.
+    registered: BTreeMap<String, bool>,
+    fenced: Vec<String>,
+}
+
+fn unconfirmed(named: &Named, affected: &Nodes) -> ApiError {
     let mut nodes = Vec::new();
-    for (node, is_logged_in) in registrants {
+    for (node, is_logged_in) in &affected.registered {
         nodes.push(format!("{node} ({})", if *is_logged_in { "logged in" } else { "not logged in" }));
     }
     let registered = match nodes.is_empty() {
         true => "nobody is known to be registered".to_owned(),
         false => format!("it removes the registrations of {}", nodes.join(", ")),
     };
-    let cause = format!(
+    let mut cause = format!(
         "clearing LUN {} lets every admitted host write, also a fenced one; {registered}",
         named.name()
     );
+    if !affected.fenced.is_empty() {
+        cause += &format!("; fenced and still logged in: {}", affected.fenced.join(", "));
+    }
     ApiError::conflict(Code::Reserved, cause).or(Remedy::force("if no node still uses the disk, go on"))
 }

@@ -47,10 +47,10 @@ pub enum ChapError {
         expected: usize,
     },
     /// The name is unknown or the secret is wrong. Both cases look the same to the peer.
-    #[error("wrong CHAP name or secret for user {name:?}")]
+    #[error("{}", denial(name.as_deref()))]
     Denied {
-        /// The name that was given.
-        name: String,
+        /// The name that was given, if it is a known one. Another may be a secret in the wrong field.
+        name: Option<String>,
     },
     /// The peer sent our own challenge back.
     #[error("the peer reflected our CHAP challenge (RFC 7143 9.2.1)")]
@@ -72,5 +72,12 @@ impl ChapError {
             Self::Unexpected { .. } => LoginStatus::InitiatorError,
             _ => LoginStatus::AuthenticationFailure,
         }
+    }
+}
+
+fn denial(name: Option<&str>) -> String {
+    match name {
+        Some(name) => format!("wrong CHAP secret for user {name:?}"),
+        None => "unknown CHAP user".into(),
     }
 }

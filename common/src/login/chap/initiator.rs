@@ -121,12 +121,11 @@ impl ChapInitiator {
     fn verify(&mut self, keys: &Keys, algorithm: ChapAlgorithm) -> Result<(), ChapError> {
         allow_only(keys, &[Key::ChapN, Key::ChapR])?;
         let (name, response) = response_of(keys, algorithm)?;
-        let denied = || ChapError::Denied { name: name.into() };
-        let mutual = self.identity.mutual.as_ref().ok_or_else(denied)?;
+        let mutual = self.identity.mutual.as_ref().ok_or(ChapError::Denied { name: None })?;
         let challenge = challenge_for(&self.random, algorithm);
         let proved = mutual.secret.verify(algorithm, self.random.identifier, challenge, &response);
         if !proved || name != mutual.name {
-            return Err(denied());
+            return Err(ChapError::Denied { name: (name == mutual.name).then(|| name.into()) });
         }
         self.state = InitiatorState::Done;
         Ok(())

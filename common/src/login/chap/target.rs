@@ -124,7 +124,7 @@ impl ChapTarget {
         let secret = account.map_or(&dummy, |account| &account.secret);
         let proved = secret.verify(algorithm, self.random.identifier, challenge, &response);
         let Some(account) = account.filter(|_| proved) else {
-            return Err(ChapError::Denied { name: name.into() });
+            return Err(ChapError::Denied { name: account.map(|known| known.name.clone()) });
         };
         let mut pairs = Pairs::new();
         if find(keys, Key::ChapI).is_some() || find(keys, Key::ChapC).is_some() {

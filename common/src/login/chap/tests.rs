@@ -100,7 +100,7 @@ fn mutual_chap_fails_if_target_secret_is_wrong_or_missing() {
 fn mutual_chap_checks_target_name() {
     let identity = ChapIdentity::new(credentials(ALICE, SECRET), Some(credentials("other disk", MUTUAL)));
     let (side, error) = run(target(Some(MUTUAL)), ChapInitiator::start(identity, random(2))).unwrap_err();
-    assert_eq!((side, error), ("initiator", ChapError::Denied { name: "disk".into() }));
+    assert_eq!((side, error), ("initiator", ChapError::Denied { name: None }));
 }
 
 #[test]

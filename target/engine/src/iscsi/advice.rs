@@ -14,9 +14,21 @@ use crate::lun::unit::Unit;
 use crate::topology::access::{Caller, Rules};
 use crate::topology::sources::Sources;
 
-/// Reports once that a session's reservation conflict is with the registration of its own earlier login.
+/// Reports the first reservation conflict of a session. Lunkeep's own initiator expects conflicts, and explains them
+/// to its user.
 #[cold]
-pub(super) fn explain_conflict(session: &SessionHandle, unit: &Unit) {
+pub(super) fn report_conflict(session: &SessionHandle, unit: &Unit) {
+    if let Some(target) = &session.target
+        && !session.answers_pings.load(Ordering::Relaxed)
+        && !session.has_met_conflict.swap(true, Ordering::Relaxed)
+    {
+        unit.keeper.reports.report_kept_out(&session.initiator, target);
+    }
+    explain_lost_port(session, unit);
+}
+
+/// Reports once that a session's reservation conflict is with the registration of its own earlier login.
+fn explain_lost_port(session: &SessionHandle, unit: &Unit) {
     if let Some(target) = &session.target
         && !session.is_conflict_explained.load(Ordering::Relaxed)
         && unit.lock().has_lost_its_port(session.nexus)

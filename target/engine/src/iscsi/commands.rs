@@ -244,7 +244,7 @@ pub(super) fn take_step(
         }
         Step::Waiting => {}
         Step::Done(completion) if completion.status == Status::ReservationConflict => {
-            advice::explain_conflict(session, unit);
+            advice::report_conflict(session, unit);
             unit.complete_confirmed(session.nexus, task, completion);
         }
         Step::Done(completion) => session.complete(task, completion),

@@ -86,6 +86,7 @@ pub(crate) struct SessionHandle {
     pub(crate) is_evicted: AtomicBool,
     /// Whether the initiator has logged out without a request from the target.
     pub(crate) has_left: AtomicBool,
+    pub(super) has_met_conflict: AtomicBool,
     /// Whether the log has explained its reservation conflicts.
     pub(super) is_conflict_explained: AtomicBool,
     /// Whether it has asked how claims are supported, as only Lunkeep's initiator does, which always answers pings.
@@ -201,6 +202,7 @@ impl SessionHandle {
             joining: AtomicUsize::new(0),
             is_evicted: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
+            has_met_conflict: AtomicBool::new(false),
             is_conflict_explained: AtomicBool::new(false),
             answers_pings: AtomicBool::new(false),
             follower: Follower::default(),

@@ -281,10 +281,12 @@ impl Health {
     /// Records whether a write of the LUN's reservation or claim state succeeded. A failure marks the LUN as
     /// failed, because no cluster node can take it over without such a write.
     pub(crate) fn observe_state(&self, io: Io, is_stored: bool) {
+        const STATE_ADVICE: &str =
+            "its file system may be full or read-only. Put that right, then claim or reopen the LUN";
         if is_stored {
             self.observe(io, Ok(()));
         } else {
-            self.record(io, State::Failed, &"cannot write the LUN's state");
+            self.record(io, State::Failed, &format_args!("cannot write the LUN's state; {STATE_ADVICE}"));
         }
     }
 

@@ -3,10 +3,11 @@
 //! A reported PREEMPT implies that the fence is complete. So a change to a shared LUN is reported only once
 //! all gateways enforce it, which may be long after this gateway has applied it.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use lunkeep_common::name::{InitiatorPort, IscsiName, TargetPort};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::audit::Audit;
@@ -24,6 +25,10 @@ use crate::telemetry::summary::Change;
 const PENDING_MAX: usize = 256;
 const POLL: Duration = Duration::from_millis(10);
 
+/// A host that the reservation keeps out makes one event in this time, and only so many hosts do.
+const KEPT_OUT_QUIET: Duration = Duration::from_hours(1);
+const KEPT_OUT_MAX: usize = 32;
+
 /// Reports the reservation changes of one logical unit.
 #[derive(Debug)]
 pub struct Reports {
@@ -33,6 +38,8 @@ pub struct Reports {
     timeline: Arc<Timeline>,
     audit: Option<Arc<Audit>>,
     pending: Mutex<Pending>,
+    /// When an event last said that the reservation keeps a host out.
+    kept_out: Mutex<HashMap<IscsiName, Instant>>,
 }
 
 /// The reservation changes that are not reported yet because some gateway may not enforce them, oldest first.
@@ -62,6 +69,7 @@ impl Reports {
             timeline,
             audit,
             pending: Mutex::default(),
+            kept_out: Mutex::default(),
         })
     }
 
@@ -81,6 +89,27 @@ impl Reports {
             self.timeline.follow(ports, self.earlier_record().unwrap_or(record), Some(version));
         }
         self.timeline.usage(ports)
+    }
+
+    /// Says that the reservation has refused a command of a host. A fence has its own event.
+    pub(crate) fn report_kept_out(&self, initiator: &InitiatorPort, target: &TargetPort) {
+        let ports = &self.events.ports;
+        // Without a reservation, only a command that names a wrong key gets a conflict.
+        let Some(reservation) = self.timeline.usage(ports).summary else { return };
+        if ports.is_fenced(initiator, target) {
+            return;
+        }
+        let now = Instant::now();
+        let mut reported = self.kept_out.lock();
+        reported.retain(|_, since| now < *since + KEPT_OUT_QUIET);
+        if reported.len() == KEPT_OUT_MAX || reported.contains_key(&initiator.name) {
+            return;
+        }
+        reported.insert(initiator.name.clone(), now);
+        drop(reported);
+        let node = ports.name(initiator, target).node;
+        let text = format!("{} refused a command of {node}: it is {reservation}", self.timeline.label());
+        self.events.record(EventKind::Session, &self.lun, initiator, text);
     }
 
     pub(crate) fn timeline(&self) -> &Timeline {

@@ -83,6 +83,8 @@ pub struct Usage {
     pub summary: Option<String>,
     /// Oldest first, so the last is the present one. Empty if nobody has used the LUN.
     pub periods: Vec<Period>,
+    /// Whether it has an exclusive claim whose owner is logged in here, and still sends commands.
+    pub has_live_owner: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -169,6 +171,10 @@ impl Timeline {
         is_gone
     }
 
+    pub(crate) fn label(&self) -> &str {
+        &self.label
+    }
+
     /// Puts the periods of earlier runs before those of this one.
     pub(crate) fn restore(&self, earlier: Vec<Period>) {
         let mut state = self.state.lock();
@@ -231,7 +237,8 @@ impl Timeline {
         periods.dedup_by(|later, earlier| *later == Period { since: later.since, ..earlier.clone() });
         periods.drain(..periods.len().saturating_sub(CHANGES_MAX));
         let summary = summary(ports, &Holding::of(&state.record), periods.last());
-        Usage { summary, periods }
+        let has_owner = idleness(&state.record, ports, None, Instant::now()).is_some();
+        Usage { summary, periods, has_live_owner: has_owner && state.silent.is_none() }
     }
 }
 

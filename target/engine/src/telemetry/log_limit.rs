@@ -1,5 +1,6 @@
 //! Rate-limits one kind of log message, so that a peer or a failing disk cannot fill the log.
 
+use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -20,8 +21,9 @@ struct Window {
 }
 
 impl LogLimit {
-    /// If a line may be logged now, returns the number of lines suppressed before it.
-    pub fn admit(&self, now: Instant) -> Option<u64> {
+    /// If a line may be logged now, returns the number of lines suppressed before it. A field whose value is `None`
+    /// does not appear in the line.
+    pub fn admit(&self, now: Instant) -> Option<Option<NonZeroU64>> {
         let mut minute = self.0.lock();
         if minute.begun.is_none_or(|begun| now.saturating_duration_since(begun) >= MINUTE) {
             (minute.begun, minute.lines) = (Some(now), 0);
@@ -31,7 +33,7 @@ impl LogLimit {
             return None;
         }
         minute.lines += 1;
-        Some(std::mem::take(&mut minute.left_out))
+        Some(NonZeroU64::new(std::mem::take(&mut minute.left_out)))
     }
 }
 
@@ -43,9 +45,12 @@ mod tests {
     fn lines_over_the_limit_are_suppressed_and_counted() {
         let (limit, start) = (LogLimit::default(), Instant::now());
         for _ in 0..LOG_LINES_PER_MINUTE_MAX {
-            assert_eq!(limit.admit(start), Some(0));
+            assert_eq!(limit.admit(start), Some(None));
         }
         assert_eq!([limit.admit(start), limit.admit(start + MINUTE / 2)], [None, None]);
-        assert_eq!([limit.admit(start + MINUTE), limit.admit(start + MINUTE)], [Some(2), Some(0)]);
+        assert_eq!(
+            [limit.admit(start + MINUTE), limit.admit(start + MINUTE)],
+            [Some(NonZeroU64::new(2)), Some(None)]
+        );
     }
 }

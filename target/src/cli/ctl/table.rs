@@ -78,6 +78,7 @@ fn row(Lun { lun, device_type, health, io, .. }: &Lun) -> [String; HEADINGS.len(
         lun.read_only.then(|| "ro".into()),
         lun.thin.then(|| "thin".into()),
         lun.removable.then(|| "removable".into()),
+        lun.write_through.then(|| "write_through".into()),
         (lun.block_size != 512 && device_type.is_none()).then(|| format!("block={}", lun.block_size)),
         (lun.chain > 1).then(|| format!("parents={}", lun.chain - 1)),
     ];

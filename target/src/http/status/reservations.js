@@ -31,7 +31,9 @@ async function loadRegistrants(own) {
   const lines = new Map();
   for (const line of reservation.registrations.map(registrantLine)) lines.set(line.textContent, line);
   const none = reservation.lost ? "Its reservations are lost, so its registrants are unknown." : "No node is registered.";
-  if (own === chosen) showEffect(own, lines.size ? [...lines.values()] : [make("p", "", none)]);
+  const registered = lines.size ? [...lines.values()] : [make("p", "", none)];
+  const fenced = reservation.fenced.map(node => make("p", "warn", make("b", "", node), ": fenced, and still logged in"));
+  if (own === chosen) showEffect(own, [...registered, ...fenced]);
 }
 
 async function clearReservations(own, path, request) {

@@ -35,17 +35,15 @@ pub(super) fn discovery(old: &AccessRules, new: &AccessRules) -> Option<String> 
 
 pub(super) fn lun_options(old: &LunSettings, new: &LunSettings) -> Option<String> {
     let mut phrases = Vec::new();
-    // A change of the limits or of the write protection has an event of its own.
-    for option in
-        old.differences(new).filter(|option| option.effect == Effect::Update && option.key != "read_only")
-    {
+    for option in old.differences(new) {
+        // A change of the write protection has an event of its own.
+        if !matches!(option.effect, Effect::Update | Effect::Online) || option.key == "read_only" {
+            continue;
+        }
         phrases.push(match new.options().find(|(set, _)| set.key == option.key) {
             Some((_, value)) => format!("set {} to {value}", option.key),
             None => format!("unset {}", option.key),
         });
-    }
-    if old.cache != new.cache {
-        phrases.push("changed the cache mode".into());
     }
     sentence(phrases)
 }

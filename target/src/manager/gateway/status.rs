@@ -33,7 +33,7 @@ pub(crate) struct Gateway {
     pub(crate) portal_group: u16,
     /// The gateway's portal addresses.
     pub(crate) portals: Vec<String>,
-    /// Whether the gateway is up for every LUN that it shares with this server.
+    /// Whether the gateway is up for any LUN that it shares with this server.
     pub(crate) up: bool,
     /// Whether the gateway is drained, so that LUNs are not assigned to it.
     pub(crate) drained: bool,
@@ -91,11 +91,11 @@ impl Gateways {
                     name: member.name,
                     portal_group: member.portal_group,
                     portals: member.portals,
-                    up: true,
+                    up: false,
                     drained: false,
                     luns: Vec::new(),
                 });
-                gateway.up &= member.up;
+                gateway.up |= member.up;
                 gateway.drained |= member.drained;
                 if status.owner.as_ref() == Some(&gateway.name) {
                     gateway.luns.push(address.to_string());

@@ -269,6 +269,9 @@ pub(crate) struct ReservedLun {
     pub(crate) lost: bool,
     /// The registered I_T nexuses.
     pub(crate) registrations: Vec<Registration>,
+    /// The nodes that are logged in to its target, and are marked as fenced in the list of sessions.
+    #[serde(default)]
+    pub(crate) fenced: Vec<String>,
 }
 
 /// A registration.

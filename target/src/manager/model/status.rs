@@ -274,6 +274,9 @@ pub(crate) struct Lun {
     pub read_only: bool,
     /// Whether the medium is removable.
     pub removable: bool,
+    /// Whether every write is durable before it is acknowledged, because of the LUN's option or `--replicated`.
+    #[serde(default)]
+    pub write_through: bool,
     /// Whether a medium is loaded.
     pub medium: bool,
     /// Whether an initiator holds a reservation.

@@ -45,15 +45,23 @@ fn of_health(health: &LunHealth) -> Option<Problem> {
         (_, Some(reason)) => format!("{}: {reason}", state.label()),
         (_, None) => state.label().into(),
     };
-    Some(if state >= State::Stalled || health.out_of_space { severe(text) } else { minor(text) })
+    let mut problem = if state >= State::Stalled || health.out_of_space { severe(text) } else { minor(text) };
+    if health.writes_refused && !health.reads_refused {
+        let advice =
+            "do not restart the server yet; put the file back, or rescue the data by converting the LUN";
+        problem.advice = Some(advice.into());
+    }
+    Some(problem)
 }
 
 fn of_holder(lun: &ServedLun) -> Option<Problem> {
     let now = lun.timeline.last()?;
     let advice = if now.gone {
-        Some("start that node, or another that takes over; if neither will come, clear the reservation")
+        Some(
+            "start that node again, or claim the disk on another with --force; if no node needs the disk, clear the reservation",
+        )
     } else if now.silent {
-        Some("resume or restart that node, or start another that takes over")
+        Some("resume or restart that node, or claim the disk on another with --force")
     } else if now.relay.is_some() {
         None
     } else {

@@ -1,6 +1,6 @@
 //! The read-only routes (status, sessions, reservations, history, events).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -101,6 +101,7 @@ impl Manager {
         actions: &Actions<'_>,
     ) -> model::Target {
         let own = self.inventory.luns_of(&target.name);
+        let is_write_through_forced = self.configuration.running().settings.force_write_through;
         let luns = target.luns.iter().filter_map(|status| {
             let lun = own.get(&status.number)?;
             let is_unusable = lun.disk.with_nbd(|backend| backend.is_unusable()) == Some(true);
@@ -127,6 +128,7 @@ impl Manager {
                 thin: geometry.thin && properties.device_type == DeviceType::Disk,
                 read_only: geometry.read_only || access.read_only_luns.contains(&status.number),
                 removable: properties.removable,
+                write_through: properties.write_through || is_write_through_forced,
                 medium: status.medium && !access.offline_luns.contains(&status.number),
                 reserved: status.reserved,
                 holder: holder_of(&status.record),
@@ -138,7 +140,7 @@ impl Manager {
                 naa: lun.reported_naa(),
                 counted: counted(&status.totals),
             };
-            let Usage { summary, periods } = self.server.usage(&target.name, status.number)?;
+            let Usage { summary, periods, .. } = self.server.usage(&target.name, status.number)?;
             Some(model::ServedLun {
                 lun,
                 device_type: (properties.device_type != DeviceType::Disk)
@@ -223,10 +225,19 @@ impl Manager {
         // registrations, because this gateway may have been evicted and missed new registrations.
         let asked = self.inventory.named_where(|at| only.as_ref().is_none_or(|only| only == at)).into_iter();
         futures_util::future::try_join_all(asked.map(confirm_reservations)).await?;
-        let sessions = self.server.sessions().into_iter();
-        let here: BTreeSet<_> =
-            sessions.filter_map(|session| Some((session.initiator, session.target?))).collect();
         let ports = &self.server.events().ports;
+        let mut here = BTreeSet::new();
+        let mut fenced: BTreeMap<IscsiName, BTreeSet<String>> = BTreeMap::new();
+        for session in self.server.sessions() {
+            let Some(port) = session.target else { continue };
+            if ports.is_fenced(&session.initiator, &port) {
+                fenced
+                    .entry(port.name.clone())
+                    .or_default()
+                    .insert(ports.name(&session.initiator, &port).node);
+            }
+            here.insert((session.initiator, port));
+        }
         let mut luns = Vec::new();
         let targets = self.server.targets();
         self.claims.refresh(&self.inventory, &targets).await;
@@ -242,7 +253,8 @@ impl Manager {
                 let is_here = |nexus: &Nexus| here.contains(&(nexus.initiator.clone(), nexus.target.clone()));
                 let claim = self.claims.of(named.lun.naa, &status.record);
                 let lun = reserved_lun(address.to_string(), path, &status.record, ports, is_here);
-                luns.push(model::ReservedLun { claim, ..lun });
+                let fenced = fenced.get(&target.name).into_iter().flatten().cloned().collect();
+                luns.push(model::ReservedLun { claim, fenced, ..lun });
             }
         }
         Ok(model::Reservations { luns })
@@ -345,6 +357,7 @@ fn reserved_lun(
         claim: None,
         lost: record.lost,
         registrations: registrations.collect(),
+        fenced: Vec::new(),
     }
 }
 

@@ -39,6 +39,7 @@ fn dead_nodes_reservation_is_cleared_only_after_confirmation() {
         refusal.contains("registrations of a (not logged in)") && refusal.contains("--force"),
         "{refusal}"
     );
+    assert!(refusal.contains("fenced and still logged in: b"), "{refusal}");
     served.ctl("--dry-run reservations 0 --clear --force");
     assert_eq!(write(&mut b), RESERVATION_CONFLICT);
 
@@ -61,6 +62,20 @@ fn live_registrant_learns_that_it_was_cleared() {
     served.ctl("reservations 0 --clear --force");
     // RESERVATIONS PREEMPTED, as after a CLEAR (SPC-4 5.13.11.2.7).
     assert_eq!(a.write_blocks(0, 0, &[1; 512], 512).sense_code(), Some((6, 0x2a, 0x03)));
+}
+
+#[test]
+fn claim_whose_owner_responds_is_not_stale() {
+    let served = Served::disk(PROGRAMS, "a.raw,size=4M");
+    let mut claim = Command::new(PROGRAMS.initiator);
+    claim.args(["claim", &served.target.url(0), "--standby", "--state", &served.folder.name("node")]);
+    claim.args(["--socket", &served.folder.name("nbd.sock")]);
+    let mut owner = Daemon::start(claim.env("LUNKEEP_LOG", "info"));
+    owner.wait_for_log("claimed, epoch 1");
+    assert!(served.refused("reservations 0 --clear --force").contains("still responds"));
+    owner.kill();
+    wait_until("the owner is gone", || text(&served, "status").contains("--clear"));
+    served.ctl("reservations 0 --clear --force");
 }
 
 #[test]

@@ -76,7 +76,8 @@ fn events_and_holders_survive_a_restart() {
     send(&mut a, RESERVE, 0xa, 0);
     send(&mut b, REGISTER, 0, 0xb);
     send(&mut b, PREEMPT_AND_ABORT, 0xb, 0xa);
-    served.ctl("lun grow 0 8M");
+    served.ctl("lun limit 0 --iops 100");
+    assert_eq!(story(&served).last().unwrap(), "LUN 0: set iops to 100");
     let before = served.ctl("events")["events"].as_array().unwrap().clone();
     assert_eq!(holders(&served), ["a", "b"]);
     a.logout();
@@ -87,7 +88,8 @@ fn events_and_holders_survive_a_restart() {
     let served = served.restart(|_| {});
     let after = served.ctl("events")["events"].as_array().unwrap().clone();
     assert_eq!(after[..before.len()], before);
-    assert_eq!(story(&served).iter().filter(|line| *line == "the server started again").count(), 2);
+    let restart = ["the server stopped", "the server started again"];
+    assert!(story(&served).ends_with(&Vec::from_iter(restart.repeat(2).into_iter().map(String::from))));
     assert_eq!(holders(&served)[..2], ["a", "b"]);
 }
 

@@ -44,6 +44,28 @@ fn wrong_secret_is_named_without_showing_a_secret() {
     let status = text(&served, "status");
     assert!(status.contains("give the initiator the CHAP user and secret"), "{status}");
     assert!(!status.contains("-secret"), "{status}");
+
+    let swapped = ("the-right-secret", "a");
+    assert!(Peer::login_as(served.target.portal(), &served.target.iqn(), 1, swapped, &keys).is_err());
+    served.target.wait_for_log("unknown CHAP user");
+    for shown in [text(&served, "status"), text(&served, "events --all"), served.target.log()] {
+        assert!(!shown.contains("the-right-secret"), "{shown}");
+    }
+}
+
+#[test]
+fn host_that_a_reservation_keeps_out_makes_one_event() {
+    let served = Served::disk(PROGRAMS, "a.raw,size=4M");
+    let mut holder = login(&served, "host-1", 1, Some("a"));
+    send(&mut holder, REGISTER, 0, 0xa);
+    send(&mut holder, RESERVE, 0xa, 0);
+    for isid in 1..4 {
+        let mut other = login(&served, "host-2", isid, Some("b"));
+        other.is_ready(0);
+        assert_ne!(other.write_blocks(0, 0, &[1; 512], 512).status, 0);
+    }
+    let refusals = Vec::from_iter(story(&served).into_iter().filter(|line| line.contains("refused")));
+    assert_eq!(refusals, ["LUN 0 refused a command of b: it is held by a"]);
 }
 
 #[test]

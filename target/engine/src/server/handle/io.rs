@@ -5,7 +5,6 @@ use lunkeep_common::name::IscsiName;
 use super::{ChangeError, ServerHandle};
 use crate::device::MediumChange;
 use crate::lun::throttle::IoLimits;
-use crate::telemetry::events::EventKind;
 
 /// How a LUN performs I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,12 +50,6 @@ impl ServerHandle {
         let unit = self.unit(target, number)?;
         if unit.throttle.limits() != limits {
             unit.throttle.set(limits);
-            self.shared.events.record(
-                EventKind::Configuration,
-                format!("{target}/{number}"),
-                "",
-                "I/O limits changed",
-            );
         }
         Ok(())
     }

@@ -48,6 +48,22 @@ fn luns_are_spread_evenly_and_moved_off_a_drained_gateway() {
 }
 
 #[test]
+#[ignore = "system tier"] // It needs Ceph.
+fn gateway_that_has_left_one_lun_is_still_up() {
+    let Some(pool) = Pool::shared() else { return };
+    let folder = Folder::new();
+    let [a, b] = ["a", "b"].map(|name| serve(&pool, &folder, name, 2, "4M"));
+    let list = || PROGRAMS.ctl(&b, &["gateway", "list"]);
+    wait_for("each gateway owns a LUN", || (owned(&list()) == [1, 1]).then_some(()));
+    let own_lun = list()["gateways"][0]["luns"][0].take();
+    PROGRAMS.ctl(&a, &["lun", "remove", own_lun.as_str().unwrap()]);
+    wait_for("the other gateway has taken the LUN", || {
+        list()["gateways"][1]["luns"].as_array().unwrap().contains(&own_lun).then_some(())
+    });
+    assert_eq!(list()["gateways"][0]["up"], true);
+}
+
+#[test]
 #[ignore = "system tier"]
 fn monitoring_shows_takeover() {
     let Some(pool) = Pool::shared() else { return };
