@@ -50,7 +50,7 @@ pub(super) struct Registrant {
 }
 
 impl Registrant {
-    /// `view` tells the keys of other software from those of claims. Without it, the key alone decides.
+    /// `view` distinguishes the keys of other software from those of claims. Without it, the key alone decides.
     pub(super) fn of(key: Key, lun: &Claimed, view: Option<&View>) -> Self {
         let claim = view.map_or_else(|| ClaimKey::of(key), |view| view.claim(key));
         Self { key, claim, name: lun.name_of(key) }

@@ -70,7 +70,8 @@ struct CapabilitiesPart {
 /// Prints the result of a PERSISTENT RESERVE OUT.
 pub(super) fn done(json: bool, command: &PersistentReserveOut, node: &Node) {
     let service_action = command.action().name();
-    let (initiator, isid) = (node.name.to_string(), node.isid.to_string());
+    let initiator = node.name.to_string();
+    let isid = node.isid.to_string();
     if json {
         output::json(&Done { service_action, initiator, isid });
     } else {

@@ -35,7 +35,7 @@ class BlockDevice(io.RawIOBase):
         self._export = export
         self._position = 0
         self._is_closing = False
-        # Each write leaves a new token. Unlike a flag, that tells a flush whether a write has ended meanwhile.
+        # Each write leaves a new token. Unlike a flag, that shows a flush whether a write has ended meanwhile.
         self._last_write = object()
         self._last_flushed_write = self._last_write
 

@@ -44,7 +44,7 @@ def open(url: str, *, options: Sequence[str] = ()) -> Iterator[BlockDevice]:
         yield disk
     finally:
         if disk is not None:
-            disk._close_without_flush()  # `attach` flushes as it ends, and its exit code tells the result.
+            disk._close_without_flush()  # `attach` flushes as it ends, and its exit code gives the result.
         process._finish(is_serving=disk is not None)
     process._check_exit()
 

@@ -37,7 +37,7 @@ async function loadRegistrants(own) {
 }
 
 async function clearReservations(own, path, request) {
-  // The generation cannot tell another disk that has this LUN's number now.
+  // The generation alone would not reveal that another disk has this LUN's number now.
   refuseOtherDisk(own, await get(`/v1/users?${new URLSearchParams({ lun: request.lun })}`, USERS_LIMIT));
   try {
     return await post(path, { ...request, generation: own.generation });

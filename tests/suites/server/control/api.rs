@@ -284,7 +284,7 @@ fn every_route_matches_openapi() {
 fn invalid_requests_change_nothing() {
     let served = serve();
     local(&served).ask("POST", "/v1/luns/eject", Some(r#"{"lun": "1"}"#));
-    let before = status_without_space(&served);
+    let before = status_without_space(local(&served));
     let long = format!("{{\"lun\": \"{}\"}}", "x".repeat(300 << 10));
     for (method, path, body, status, part) in [
         (
@@ -337,7 +337,7 @@ fn invalid_requests_change_nothing() {
             assert_matches_openapi(method, path, &reply);
         }
     }
-    assert_eq!(status_without_space(&served), before);
+    assert_eq!(status_without_space(local(&served)), before);
     served.target.stop();
 }
 
@@ -366,10 +366,7 @@ fn tcp_listener_requires_token() {
             assert!(reply.status == 200 && !reply.body.contains(&served.folder.name("a.vhdx")), "{public}");
         }
     }
-    assert_eq!(
-        remote(&served).ask("GET", "/v1/status", None).body,
-        local(&served).ask("GET", "/v1/status", None).body
-    );
+    assert_eq!(status_without_space(remote(&served)), status_without_space(local(&served)));
     let page = remote(&served).ask("GET", "/", None);
     assert!(
         page.head.to_lowercase().contains("content-security-policy: default-src 'none'"),
@@ -622,8 +619,8 @@ fn watch_prints_only_changes() {
 }
 
 /// Other tests change the free space of the file system.
-fn status_without_space(served: &Served) -> Value {
-    let mut status = local(served).ask("GET", "/v1/status", None).json();
+fn status_without_space(door: Door<'_>) -> Value {
+    let mut status = door.ask("GET", "/v1/status", None).json();
     status["file_systems"].take();
     status
 }

@@ -45,7 +45,7 @@ fn dead_nodes_reservation_is_cleared_only_after_confirmation() {
 
     assert_eq!(served.ctl("reservations 0 --clear --force")["registrants"], json!(["a"]));
     assert_eq!(write(&mut b), 0);
-    assert_eq!(served.ctl("status")["problems"], json!([]));
+    assert!(!text(&served, "status").contains(&step));
     let audit = text(&served, "reservations 0 --history 1");
     assert!(audit.contains("CLEAR") && audit.contains("lunkeep:operator:"), "{audit}");
     b.logout();

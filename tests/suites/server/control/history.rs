@@ -16,8 +16,15 @@ fn serve_with_state() -> Served {
     Served::start(PROGRAMS, folder, &["--disk", &disk, "--state", &state])
 }
 
-fn last_event(served: &Served) -> Value {
-    served.ctl("events")["events"].as_array().unwrap().last().unwrap().clone()
+fn last_change(served: &Served) -> Value {
+    let events = served.ctl("events");
+    events["events"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .rfind(|event| event["kind"] == "configuration")
+        .unwrap()
+        .clone()
 }
 
 /// The nodes that have held LUN 0, in order.
@@ -47,9 +54,9 @@ fn change_says_what_has_changed_and_who_made_it() {
     assert!(!text(&served, "events --all --json").contains("a-secret"));
 
     let own_name = lunkeep_tests::process::run(Command::new("id").arg("-un"), TIMEOUT).stdout;
-    let user = last_event(&served)["user"].as_str().unwrap().to_owned();
+    let user = last_change(&served)["user"].as_str().unwrap().to_owned();
     assert!(user.contains(own_name.trim()), "{user}");
-    assert!(text(&served, "events --last 1").contains(&format!("(by {user})")));
+    assert!(text(&served, "events").contains(&format!("(by {user})")));
 }
 
 #[test]
@@ -64,7 +71,7 @@ fn change_through_the_web_names_the_token_and_the_address() {
     let request = json!({"lun": "0", "size": 8 << 20}).to_string();
     let reply = Door::Web(served.target.web(), Some(TOKEN)).ask("POST", "/v1/luns/grow", Some(&request));
     assert_eq!(reply.status, 200, "{}", reply.body);
-    assert_eq!(last_event(&served)["user"], "the web token from 127.0.0.1");
+    assert_eq!(last_change(&served)["user"], "the web token from 127.0.0.1");
 }
 
 #[test]

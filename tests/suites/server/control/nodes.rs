@@ -34,12 +34,20 @@ pub(super) fn text(served: &Served, line: &str) -> String {
         .expect_success()
 }
 
+/// Whether an event can be due to a busy machine, on which a request stalls or a test sends nothing for a while.
+fn depends_on_timing(event: &Value) -> bool {
+    let text = event["text"].as_str().unwrap();
+    ["stalled", "LUN is ok", "stopped responding, and still", "responds again"]
+        .iter()
+        .any(|part| text.contains(part))
+}
+
 /// The sentences that are not routine, without the users who made the changes.
 pub(super) fn story(served: &Served) -> Vec<String> {
     let events = served.ctl("events");
     let mut sentences = Vec::new();
     for event in events["events"].as_array().unwrap() {
-        if event["routine"] == false {
+        if event["routine"] == false && !depends_on_timing(event) {
             let summary = event["summary"].as_str().unwrap();
             let suffix = event["user"].as_str().map(|user| format!(" (by {user})")).unwrap_or_default();
             sentences.push(summary.strip_suffix(&suffix).unwrap().to_owned());

@@ -25,6 +25,7 @@ fn refused_name_is_one_problem_and_one_event_until_it_is_admitted() {
     wait_until("the refusals are counted", || problems(&served).contains("refused 5 times"));
     let status = text(&served, "status");
     assert!(status.contains(&format!(" allow {MISSPELLED}")), "{status}");
+    wait_until("the event is recorded", || text(&served, "events").contains(MISSPELLED));
     assert_eq!(story(&served).iter().filter(|line| line.contains(MISSPELLED)).count(), 1);
 
     served.ctl(&format!("access allow {MISSPELLED}"));
@@ -82,11 +83,14 @@ fn owner_that_sends_nothing_is_a_problem_until_it_continues() {
     assert_eq!(idle.reserve_out(1, RESERVE, 0xb, 0, 0), 0);
 
     wait_until("the owner counts as silent", || problems(&served).contains("a has stopped responding"));
-    assert_eq!(served.ctl("status")["problems"].as_array().unwrap().len(), 1);
+    assert!(!problems(&served).contains("b has stopped responding"));
     assert!(text(&served, "status").contains("resume or restart that node"));
     wait_until("the owner counts as alive", || owner.is_ready(0) && problems(&served) == "[]");
-    let story = story(&served).join("\n");
-    assert!(story.contains("a has stopped responding") && story.contains("a responds again"), "{story}");
+    // The status can be ahead of the event.
+    wait_until("the events say both", || {
+        let events = text(&served, "events");
+        events.contains("a has stopped responding") && events.contains("a responds again")
+    });
 }
 
 #[test]

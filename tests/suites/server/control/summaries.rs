@@ -89,7 +89,7 @@ fn sessions_that_only_check_a_lun_are_routine() {
     login(&served, "host", 2, Some("a")).logout();
     drop(login(&served, "host", 3, Some("a")));
     wait_for_endings(&served, 2);
-    assert!(text(&served, "events --last 1").contains("a took data"));
+    assert_eq!(story(&served).last().unwrap(), "a took data");
     drop(owner);
     wait_for_endings(&served, 3);
     let _back = login(&served, "host", 2, Some("a"));

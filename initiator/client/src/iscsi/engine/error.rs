@@ -222,7 +222,7 @@ fn connect_advice(portal: &TargetAddress, error: &io::Error) -> String {
 
 /// The next step after a common login failure, to append to its message.
 fn login_advice(initiator: &IscsiName, error: &InitiatorLoginError) -> String {
-    // A target tells a stranger as little as it can, so only its operator can see the exact reason.
+    // A target reveals little to a stranger, so only its operator can see the exact reason.
     const REASON: &str = "On a Lunkeep target, `lunkeep-target ctl status` shows the reason";
     match error {
         InitiatorLoginError::Refused { status: LoginStatus::AuthenticationFailure } => {

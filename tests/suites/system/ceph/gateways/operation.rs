@@ -52,7 +52,8 @@ fn luns_are_spread_evenly_and_moved_off_a_drained_gateway() {
 fn gateway_that_has_left_one_lun_is_still_up() {
     let Some(pool) = Pool::shared() else { return };
     let folder = Folder::new();
-    let [a, b] = ["a", "b"].map(|name| serve(&pool, &folder, name, 2, "4M"));
+    let a = serve(&pool, &folder, "a", 2, "4M");
+    let b = serve(&pool, &folder, "b", 2, "4M");
     let list = || PROGRAMS.ctl(&b, &["gateway", "list"]);
     wait_for("each gateway owns a LUN", || (owned(&list()) == [1, 1]).then_some(()));
     let own_lun = list()["gateways"][0]["luns"][0].take();
