@@ -115,6 +115,7 @@ class Pair:
         for host in self.hosts:
             host.run(f"mkdir -p {Path(AGENT).parent} /usr/lib/lunkeep", check=True)
             host.copy_to(ROOT / "packaging/ocf/target", AGENT)
+            host.copy_to(ROOT / "packaging/ocf/replica", str(Path(AGENT).parent))
             host.copy_to(ROOT / "packaging/ocf/fence-peer", "/usr/lib/lunkeep")
             host.copy_to(ROOT / "packaging/lunkeep-target.service", "/lib/systemd/system")
             host.run("lunkeep-target --version; sync", check=True)
@@ -338,6 +339,8 @@ def test_snapshots_and_backups_continue_after_a_move(pair: Pair) -> None:
     backup = f"lunkeep-target backup create backups --socket {SOCKET}; lunkeep-target backup verify backups"
     pair.active.run(f"{CTL} snapshot create first --target {other}; {backup}", TIMEOUT, check=True)
     pair.client.run(f"head -c 4096 /dev/urandom >second; lunkeep-initiator write {url} -i second", check=True)
+    # A forgotten shell must not keep the file system mounted.
+    pair.active.start(f"cd /srv/lunkeep; sleep {TIMEOUT}")
     pair.survive(Pair.move)
     pair.active.run(f"scp -r {pair.passive.name}:backups .; {backup}", TIMEOUT, check=True)
     pair.active.run(f"{CTL} snapshot revert first --target {other} --force", check=True)

@@ -172,21 +172,18 @@ SBD_TIMEOUT_ACTION=noflush,reboot
 property stonith-enabled=true stonith-watchdog-timeout={fencing} stonith-timeout={fencing_limit} no-quorum-policy=suicide
 rsc_defaults resource-stickiness=100 failure-timeout=600
 # With a first score of 0, a host that starts alone waits for the other, which may have newer data.
-primitive drbd ocf:linbit:drbd \
+primitive drbd ocf:lunkeep:replica \
     params drbd_resource=lunkeep adjust_master_score="0 10 1000 10000" unfence_if_all_uptodate=true \
     op start timeout=240 op stop timeout={timeout} op promote timeout={timeout} op demote timeout={timeout} \
     op notify timeout={timeout} \
     op monitor role=Promoted interval=10 timeout={timeout} op monitor role=Unpromoted interval=11 timeout={timeout}
 clone replica drbd meta promotable=true notify=true clone-max=2 interleave=true
-primitive files ocf:heartbeat:Filesystem \
-    params device=/dev/drbd0 directory={MOUNT_POINT} fstype=ext4 options=noatime force_unmount=safe \
-    op start timeout={timeout} op stop timeout={timeout} op monitor interval=20 timeout={timeout}
-primitive storage ocf:lunkeep:target params directory={MOUNT_POINT} \
+primitive storage ocf:lunkeep:target params device=/dev/drbd0 directory={MOUNT_POINT} \
     op start timeout=600 op stop timeout={timeout} op monitor interval=10 timeout=60
 primitive address ocf:heartbeat:IPaddr2 params {address} \
     op start timeout={timeout} op stop timeout={timeout} op monitor interval=20 timeout={timeout}
 # The address comes last and goes first, so that no initiator is refused.
-group pair files storage address
+group pair storage address
 colocation pair-with-primary inf: pair replica:Promoted
 order pair-after-primary Mandatory: replica:promote pair:start
 "#

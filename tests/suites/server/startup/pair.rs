@@ -43,6 +43,10 @@ impl Host {
     }
 
     fn agent(&self, action: &str, seconds: u32) -> Outcome {
+        run(&mut self.agent_command(action, seconds), TIMEOUT)
+    }
+
+    fn agent_command(&self, action: &str, seconds: u32) -> Command {
         let mut command = Command::new(foreign::root().join("packaging/ocf/target"));
         command.env("OCF_RESKEY_directory", self.replicated.path()).env("OCF_RESKEY_binary", PROGRAMS.target);
         command
@@ -51,7 +55,8 @@ impl Host {
         command
             .env("HA_RSCTMP", self.local.path())
             .env("OCF_RESKEY_CRM_meta_timeout", format!("{seconds}000"));
-        run(command.arg(action), TIMEOUT)
+        command.arg(action);
+        command
     }
 
     #[track_caller]
@@ -108,6 +113,50 @@ fn every_lun_is_write_through_under_the_agent() {
         {
             host.expect(action, code);
         }
+    }
+}
+
+/// Scripts stand in for the programs that need root. The files `mounted` and `busy` are their state.
+#[test]
+fn agent_mounts_its_device_and_unmounts_it_while_in_use() {
+    let host = Host::new("{ path = 'a.raw', size = '1M' }");
+    let tools = Folder::new();
+    tools.write_program("mount", "#!/bin/sh\necho \"$4\" >>mounted\n");
+    tools.write_program("mountpoint", "#!/bin/sh\n[ -e mounted ]\n");
+    tools.write_program("umount", "#!/bin/sh\n[ ! -e busy ] && rm mounted\n");
+    tools.write_program("fuser", "#!/bin/sh\nrm busy\n");
+    let path = format!("{}:{}", tools.path().display(), std::env::var("PATH").unwrap());
+    let exit_code = |action| {
+        let mut command = host.agent_command(action, 60);
+        command.env("OCF_RESKEY_device", "/dev/drbd0").env("PATH", &path).current_dir(tools.path());
+        run(&mut command, TIMEOUT).code().unwrap()
+    };
+    assert_eq!(["monitor", "start", "start", "monitor"].map(exit_code), [7, 0, 0, 0]);
+    assert_eq!(fs::read_to_string(tools.file("mounted")).unwrap(), "/dev/drbd0\n");
+    tools.write("busy", "");
+    assert_eq!(["stop", "monitor"].map(exit_code), [0, 7]);
+    assert!(!tools.file("mounted").exists());
+
+    // A start that fails leaves the mount. Pacemaker must see a failure, or it would not stop the resource.
+    host.configure("not TOML");
+    assert_eq!(["start", "monitor", "stop", "monitor"].map(exit_code), [2, 1, 0, 7]);
+}
+
+#[test]
+fn replica_agent_skips_only_the_notifications_of_a_move() {
+    let ocf_root = Folder::new();
+    fs::create_dir_all(ocf_root.file("resource.d/linbit")).unwrap();
+    ocf_root.write_program("resource.d/linbit/drbd", "#!/bin/sh\necho \"$1\"\n");
+    for (action, operation, passed_on) in [
+        ("notify", "demote", ""),
+        ("notify", "promote", ""),
+        ("notify", "start", "notify"),
+        ("notify", "stop", "notify"),
+        ("promote", "promote", "promote"),
+    ] {
+        let mut command = Command::new(foreign::root().join("packaging/ocf/replica"));
+        command.env("OCF_ROOT", ocf_root.path()).env("OCF_RESKEY_CRM_meta_notify_operation", operation);
+        assert_eq!(run(command.arg(action), TIMEOUT).expect_success().trim(), passed_on);
     }
 }
 

@@ -429,6 +429,7 @@ grep -q "^ConfigurationDirectoryMode=0750$" /lib/systemd/system/lunkeep-target.s
 test -s /usr/share/man/man1/lunkeep-initiator-attach.1.gz
 for agent in claim target; do /usr/lib/ocf/resource.d/lunkeep/$agent meta-data >/dev/null; done
 test -x /usr/lib/lunkeep/fence-peer
+test -x /usr/lib/ocf/resource.d/lunkeep/replica
 for program in lunkeep-target lunkeep-initiator; do bash -n /usr/share/bash-completion/completions/$program; done
 head -c 64M /dev/urandom >/data
 lunkeep-initiator write $url -i /data --state /node
