@@ -156,7 +156,7 @@ impl Journal {
         saved.has_failed = false;
     }
 
-    /// The timelines of the disks that somebody has held.
+    /// The timelines of the disks that have had a holder.
     fn timelines(&self) -> HashMap<String, Vec<Period>> {
         let mut timelines = HashMap::new();
         for (address, lun) in self.inventory.luns() {

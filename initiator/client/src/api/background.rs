@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 /// After the last call, tasks wait for at most three of these. That is short beside the heartbeat interval.
 const NAP: Duration = Duration::from_millis(5);
 
-/// How long the sessions get to log out once nobody uses the runtime any more.
+/// How long the sessions get to log out once the runtime has no more users.
 const LOGOUT_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]

@@ -41,7 +41,7 @@ impl Access {
     }
 }
 
-/// Whoever has registered a reservation key.
+/// An initiator that has registered a reservation key.
 pub(super) struct Registrant {
     pub(super) key: Key,
     /// The decoded key, unless it belongs to other software.

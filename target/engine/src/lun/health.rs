@@ -138,7 +138,7 @@ pub struct Report {
     pub reason: String,
     /// When the unit entered the state.
     pub since: SystemTime,
-    /// Whether requests fail for lack of space. Space that is only low harms nobody yet.
+    /// Whether requests fail for lack of space. Space that is only low does not count.
     pub is_out_of_space: bool,
 }
 

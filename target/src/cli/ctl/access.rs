@@ -246,7 +246,8 @@ fn rules(rules: &AccessRules) -> String {
     let from = if rules.allow_from.is_empty() { "any address".into() } else { rules.allow_from.join(" ") };
     let mut heading = format!("{}: logins from {from}", rules.target.as_deref().unwrap_or("Discovery"));
     // If only some entries ask for CHAP, no statement holds for the whole target, and each line makes its own.
-    let is_per_entry = rules.chap.is_empty() && rules.initiators.iter().any(|own| !own.chap.is_empty());
+    let an_entry_has_chap = rules.initiators.iter().any(|entry| !entry.chap.is_empty());
+    let is_per_entry = rules.chap.is_empty() && an_entry_has_chap;
     if !is_per_entry {
         let chap = accounts(&rules.chap, rules.mutual_chap.as_ref());
         heading = format!("{heading}; {}", chap.as_deref().unwrap_or(NO_AUTHENTICATION));

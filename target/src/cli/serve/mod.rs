@@ -338,7 +338,7 @@ async fn serve(mut spec: Arc<ServeSpec>, group: Option<ConfigStore>, launch: Lau
     // The servers of a backup and of a single command leave no history.
     let is_lasting = !args.for_backup && args.command.is_empty();
     let identity = args.config.as_deref().or(prepared.first_state());
-    let journal_place = journal::Place::of(&spec.state, identity).filter(|_| is_lasting);
+    let journal_place = if is_lasting { journal::Place::of(&spec.state, identity) } else { None };
     let source = ConfigSource { read, file: args.config, group };
     let manager =
         Manager::serving(server.handle(), server.portals(), prepared, ServeSpec::clone(spec), source);

@@ -21,7 +21,7 @@ use crate::telemetry::summary::Summary;
 
 const VERSION: u32 = 1;
 
-/// The file is written afresh when it has grown by its former length and this much more.
+/// The file is rewritten when it has grown by its former length and this much more.
 const GROWTH_MIN: u64 = 1 << 20;
 
 /// More is never read, even if something else has made the file longer.

@@ -23,7 +23,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Claims the LUNs if nobody has them; see [`Options::acquire`].
+    /// Claims the LUNs if no other node has them; see [`Options::acquire`].
     pub fn acquire(options: impl Into<Options>) -> Result<Self, Error> {
         let background = start_background()?;
         let claim = background.block_on(options.into().acquire())?;

@@ -12,7 +12,7 @@ use crate::api::background::Background;
 pub struct Stop(watch::Sender<bool>);
 
 impl Stop {
-    /// A stop that nobody has requested yet.
+    /// A stop that has not been requested yet.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
