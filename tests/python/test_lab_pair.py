@@ -369,6 +369,9 @@ def test_negative_control_without_write_through(pair: Pair) -> None:
     pair.active.kill()
     result = pair.writers["iscsi"].wait(TIMEOUT)
     assert result.code != 0 and re.search("Remote I/O error|Input/output error|Read-only file system", result.output), result
+    # The claim began on a write-through LUN, so it has kept no writes to replay. It must end instead.
+    result = pair.writers["claim"].wait(TIMEOUT)
+    assert result.code == 10 and "may have lost unflushed writes" in result.output, result
     assert "may be lost" in pair.passive.run("cat /var/log/lunkeep-storage.log").output
     pair.active.boot()
 

@@ -10,13 +10,13 @@ use lunkeep_tests::target::Folder;
 
 /// Runs a file of tests against the sources, with the `lunkeep-lab` of the tarball and the Debian package.
 fn pytest(file: &str) {
-    pytest_selected(file, "");
+    pytest_with(file, &[]);
 }
 
-/// Runs those that match `expression`, as for `pytest -k`.
-fn pytest_selected(file: &str, expression: &str) {
+/// As [`pytest`], with more options. Returns the output, or `None` if the test was reported as skipped.
+fn pytest_with(file: &str, options: &[&str]) -> Option<String> {
     if !foreign::available(&["pytest"]) || !has_guest() {
-        return;
+        return None;
     }
     let (folder, programs, root) = (Folder::new(), lunkeep_tests::programs!(), foreign::root());
     symlink(programs.target, folder.file("lunkeep-target")).unwrap();
@@ -30,8 +30,8 @@ fn pytest_selected(file: &str, expression: &str) {
     pytest.env("LUNKEEP_PROGRAMS", folder.path()).env("LUNKEEP_LAB", lab).env("PATH", foreign::path());
     // Where KVM hangs, finding that out would cost each process ten seconds.
     pytest.env("LUNKEEP_LAB_ACCEL", "tcg");
-    pytest.args(["-k", expression]);
-    run(pytest.arg(root.join(file)).current_dir(folder.path()), TIMEOUT * 110).expect_success();
+    pytest.args(options);
+    Some(run(pytest.arg(root.join(file)).current_dir(folder.path()), TIMEOUT * 110).expect_success())
 }
 
 #[test]
@@ -75,7 +75,16 @@ fn linux_uses_a_cd_rom() {
 }
 
 mod long {
+    use lunkeep_tests::report::table;
+
     use super::*;
+
+    /// Runs the pair's tests that match `expression`, as for `pytest -k`, and reports the outages that they print.
+    fn test_pair(expression: &str) {
+        if let Some(output) = pytest_with("tests/python/test_lab_pair.py", &["-s", "-k", expression]) {
+            table("outages of a pair", &output);
+        }
+    }
 
     #[test]
     #[ignore = "long tier"]
@@ -86,13 +95,13 @@ mod long {
     #[test]
     #[ignore = "long tier"]
     fn pair_fails_over_repeatedly() {
-        pytest_selected("tests/python/test_lab_pair.py", "failover_is_a_pause");
+        test_pair("failover_is_a_pause");
     }
 
     #[test]
     #[ignore = "long tier"]
     fn pair_survives_further_faults() {
-        pytest_selected("tests/python/test_lab_pair.py", "not failover_is_a_pause");
+        test_pair("not failover_is_a_pause");
     }
 
     #[test]
