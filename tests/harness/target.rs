@@ -121,10 +121,16 @@ impl Target {
     }
 
     /// Starts `command`, which must be a `serve --json`, and waits for its JSON startup output.
-    pub fn start(mut command: Command) -> Self {
+    pub fn start(command: Command) -> Self {
+        Self::start_within(command, TIMEOUT)
+    }
+
+    /// As [`Target::start`], for a server that may need up to `limit` to start.
+    pub fn start_within(mut command: Command, limit: Duration) -> Self {
         let daemon = Daemon::start(&mut command);
         // The JSON may span several lines, so keep reading until it parses.
-        let document = daemon.wait_for_output(|lines| serde_json::from_str(&lines.join("\n")).ok());
+        let document = daemon.find_output(limit, |lines| serde_json::from_str(&lines.join("\n")).ok());
+        let document = document.unwrap_or_else(|| panic!("did not become ready: {daemon}"));
         Self { daemon, document, finished: false }
     }
 

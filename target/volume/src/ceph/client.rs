@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::config::{ClientConfig, EarlyArguments};
+use super::context::Context;
 use super::descriptors::Reservation;
 use super::error::{CephError, Errno};
 use super::ffi::{self, Change, Cluster, IoCtx, Open};
@@ -68,7 +69,7 @@ pub struct Client {
     facts: Arc<Facts>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 struct Facts {
     /// The client's pool and namespace. The image part of this name is used only in messages.
     place: ImageName,
@@ -77,11 +78,13 @@ struct Facts {
     monitor_calls: Arc<()>,
     /// The reference count tracks pending notifications: each notification holds a clone.
     notifications: Arc<()>,
+    /// Later clients find the context for as long as one of its clients holds it.
+    _context: Arc<Context>,
 }
 
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Client").field(&self.facts).finish()
+        f.debug_tuple("Client").field(&self.facts.place).field(&self.facts.address).finish()
     }
 }
 
@@ -134,6 +137,7 @@ impl Client {
         let has_key = !option("key").is_empty()
             || !option("keyfile").is_empty()
             || keyring.split([',', ';', ' ']).any(|path| std::fs::File::open(path).is_ok());
+        let context = Context::shared(cluster, &early);
         let user = early.name;
         let refused = |errno: Errno| match errno.0 {
             libc::ETIMEDOUT => CephError::new(format!(
@@ -150,8 +154,9 @@ impl Client {
             _ => CephError::new(errno.during(format_args!("connect to Ceph as {user}")).to_string()),
         };
         let (pool, namespace) = (name.pool.clone(), name.namespace.clone().unwrap_or_default());
-        let opened =
-            with_timeout(move || Ok(cluster.connect()?.open_pool(&pool, &namespace))).map_err(refused)?;
+        let connecting = context.clone();
+        let open_pool = move || Ok(connecting.connect(MONITOR_TIMEOUT)?.open_pool(&pool, &namespace));
+        let opened = with_timeout(open_pool).map_err(refused)?;
         let io = opened.map_err(|errno| match errno.0 {
             libc::ENOENT => CephError::not_found(format!(
                 "the Ceph pool {:?} does not exist; `ceph osd pool ls` lists the pools",
@@ -166,6 +171,7 @@ impl Client {
             ),
             monitor_calls: Arc::default(),
             notifications: Arc::default(),
+            _context: context,
         };
         Ok(Self { io: Arc::new(io), facts: Arc::new(facts) })
     }

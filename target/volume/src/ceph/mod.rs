@@ -9,6 +9,7 @@
 
 mod client;
 mod config;
+mod context;
 mod descriptors;
 mod error;
 mod fencing;

@@ -8,25 +8,13 @@ use super::error::{GatewayError, Result};
 use super::group;
 use super::join::join;
 use super::link::{Link, StateObject};
-use super::protocol::{self, Activity, Fenced, Host, Local, PERIOD};
+use super::protocol::{Activity, Fenced, Host, Local};
 use super::shared::{FormerClient, Shared, WRITE_LINGER};
 use super::state::State;
-use super::sync::{self, run_blocking, spawn};
+use super::sync::{self, spawn};
 use super::{image, numbers, process, reservations, resets};
 use crate::ceph::{Client, Watch};
 use crate::device::AccessState;
-
-/// Checks periodically for a stalled heartbeat or coordinator, until the gateway has left the LUN's group.
-pub(super) async fn watchdog(shared: &Arc<Shared>) {
-    while !shared.local.left.load(Ordering::SeqCst) {
-        tokio::time::sleep(PERIOD).await;
-        if let Some(link) = protocol::watchdog_tick(shared) {
-            let shared = shared.clone();
-            // Ignore a failure to start the thread, which has the same effect as unreachable Ceph monitors.
-            drop(spawn("gateway-monitor", move || run_blocking(protocol::ask_monitors(&shared, &link))));
-        }
-    }
-}
 
 impl Host for Arc<Shared> {
     type Member = Link;

@@ -16,7 +16,7 @@ use super::reservations::Store;
 use super::shared::{FormerClient, Shared};
 use super::state::State;
 use super::sync::{bounded, run_blocking, spawn, wait_until};
-use super::{driver, group, join, numbers, origin, recovery};
+use super::{group, join, numbers, origin, recovery, watchdog};
 use crate::backend::{Backend as _, into_disk};
 use crate::ceph::{CephError, Client, ClientConfig, Image, ImageName};
 use crate::device::AccessState;
@@ -82,22 +82,18 @@ impl GatewayLun {
         let geometry = Geometry { size, logical_block, read_only: config.read_only, ..image.geometry() };
         let (unmap_zeroes, data_pool) = (image.unmap_zeroes(), image.data_pool());
         drop(image);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-        let runtime =
-            runtime.map_err(|error| GatewayError::Refused(format!("cannot start a timer: {error}")))?;
+        let runtime = watchdog::runtime()?;
 
         let (link, state) = join::join(object.clone(), &config, &config.portals, None, data_pool)?;
         if state.group.is_some() {
             recovery::record_group(&object.client, &image_id, state.group.as_deref())?;
         }
-        let gate = Gate::new(geometry, unmap_zeroes, runtime.handle().clone());
+        let gate = Gate::new(geometry, unmap_zeroes, runtime.clone());
         let shared = Arc::new(Shared::new(config, image_id, data_pool, gate, state.clone()));
         let mut coordinator = Coordinator::new(shared.clone(), link, state);
-        let [for_heartbeat, for_watchdog] = [shared.clone(), shared.clone()];
+        runtime.spawn(tasks::boxed(watchdog::watch(Arc::downgrade(&shared))));
+        let for_heartbeat = shared.clone();
         spawn("gateway-heartbeat", move || run_blocking(protocol::send_heartbeats(&for_heartbeat)))
-            .and_then(|()| {
-                spawn("gateway-watchdog", move || runtime.block_on(driver::watchdog(&for_watchdog)))
-            })
             .and_then(|()| run_blocking(coordinator.start()))
             .and_then(|()| spawn("gateway", move || run_blocking(coordinator.run())))
             .inspect_err(|_| shared.local.left.store(true, Ordering::SeqCst))?;

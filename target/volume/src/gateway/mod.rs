@@ -41,6 +41,7 @@ mod search;
 mod shared;
 mod state;
 mod sync;
+mod watchdog;
 
 pub(crate) use config::{LunConfig, check_name, portal_group};
 pub use error::{GatewayError, MaintenanceError};

@@ -122,6 +122,8 @@ macro_rules! api {
 api! {
     "librados.so.2" {
         fn rados_create2(*mut Ptr, Str, Str, u64) -> c_int;
+        fn rados_create_with_context(*mut Ptr, Ptr) -> c_int;
+        fn rados_cct(Ptr) -> Ptr;
         fn rados_conf_read_file(Ptr, Str) -> c_int;
         fn rados_conf_parse_env(Ptr, Str) -> c_int;
         fn rados_conf_set(Ptr, Str, Str) -> c_int;

@@ -17,7 +17,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_void};
 
 pub use api::exit_if_loaded;
 pub(super) use api::load;
-pub(super) use rados::{Change, Cluster, IoCtx, Watch};
+pub(super) use rados::{Change, Cluster, Connected, IoCtx, Watch};
 pub(super) use rbd::{Handle, Open, OpenImage};
 
 use super::error::Errno;

@@ -53,6 +53,17 @@ impl Cluster {
         filled(|buffer, len| unsafe { (self.api.rados_conf_get)(self.raw.0, option.as_ptr(), buffer, len) })
     }
 
+    /// Creates another instance with this one's `CephContext`: its configuration, its log and its network threads.
+    /// The new instance has its own address, sessions and requests.
+    pub(in super::super) fn sibling(&self) -> Result<Self> {
+        let mut raw = null_mut();
+        // SAFETY: the handle is live, and the new instance takes its own reference to the context.
+        check(unsafe {
+            (self.api.rados_create_with_context)(&raw mut raw, (self.api.rados_cct)(self.raw.0))
+        })?;
+        Ok(Self { api: self.api, raw: Raw(raw), alive: Arc::default() })
+    }
+
     pub(in super::super) fn connect(self) -> Result<Connected> {
         // SAFETY: the handle is live.
         check(unsafe { (self.api.rados_connect)(self.raw.0) })?;

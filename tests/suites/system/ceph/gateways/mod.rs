@@ -14,5 +14,6 @@ mod outages;
 mod page;
 mod questions;
 mod resets;
+mod scale;
 mod single_path;
 mod standbys;

@@ -1,6 +1,6 @@
-//! Gateway administration and monitoring, resource use per LUN, and libiscsi's conformance tests.
+//! Gateway administration and monitoring, and libiscsi's conformance tests.
 
-use std::fmt::Write as _;
+use std::process::Command;
 
 use lunkeep_tests::ceph::Pool;
 use lunkeep_tests::cunit::{self, Verdict};
@@ -13,11 +13,14 @@ use serde_json::{Value, json};
 
 use super::group::{Group, NAMES, PROGRAMS, iqn_of, wait_for};
 
-fn serve(pool: &Pool, folder: &Folder, gateway: &str, images: usize, size: &str) -> Target {
+pub(super) fn serve(pool: &Pool, folder: &Folder, gateway: &str, images: usize, size: &str) -> Target {
     let words =
         ["--iqn", &iqn_of(pool), "--gateway", gateway, "--state", &folder.name(gateway)].map(str::to_owned);
     let disks = (0..images).map(|number| format!("--disk={},size={size}", pool.image(&format!("d{number}"))));
-    Target::serve(PROGRAMS, words.into_iter().chain(pool.flags()).chain(disks))
+    let mut command = Command::new(PROGRAMS.target);
+    command.args(["serve", "--json", "--listen", "127.0.0.1:0"]).args(words).args(pool.flags()).args(disks);
+    // Ceph and hundreds of LUNs may have to share two cores.
+    Target::start_within(command, TIMEOUT * 10)
 }
 
 fn owned(list: &Value) -> Vec<usize> {
@@ -118,26 +121,5 @@ mod long {
         });
         let outputs: Vec<_> = worse.map(|(rbd, _)| rbd.output.as_str()).collect();
         assert!(outputs.is_empty(), "{}", outputs.join("\n"));
-    }
-
-    #[test]
-    #[ignore = "long tier"]
-    fn gateway_serves_hundred_luns() {
-        let mut report = String::new();
-        for luns in [1, 10, 100] {
-            let Some(pool) = Pool::shared() else { return };
-            let folder = Folder::new();
-            let mut target = serve(&pool, &folder, "a", luns, "4M");
-            for lun in 0..luns {
-                let flags =
-                    ["--length", "4096", "-o", &folder.name("out"), "--state", &folder.name("reader")];
-                PROGRAMS.initiator([&["read", &target.url(lun)], &flags[..]].concat()).expect_success();
-            }
-            let daemon = target.daemon();
-            let count = |what| std::fs::read_dir(format!("/proc/{}/{what}", daemon.id())).unwrap().count();
-            let (threads, files, memory) = (count("task"), count("fd"), daemon.resident_memory() >> 20);
-            writeln!(report, "{luns} LUNs: {threads} threads, {files} descriptors, {memory} MiB").unwrap();
-        }
-        table("gateway sizing", &report);
     }
 }
