@@ -210,7 +210,7 @@ fn initiator_reports_timeout_only_after_abort_completes() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         // The target reads a connection in order, so it has the abort once it has answered a later command.
-        session.lun(lunkeep_common::scsi::Lun(1)).ready().await.unwrap();
+        session.lun(lunkeep_common::scsi::Lun::from_number(1).unwrap()).ready().await.unwrap();
         assert!(!write.is_finished(), "the write completed before the abort did");
         server.disks[0].open();
         let failure = write.await.unwrap().unwrap_err();
