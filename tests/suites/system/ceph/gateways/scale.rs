@@ -91,7 +91,7 @@ mod long {
     }
 
     #[test]
-    #[ignore = "long tier"]
+    #[ignore = "long tier"] // It needs Ceph, and takes minutes.
     fn five_hundred_luns_fail_over() {
         let mut report = String::from("| LUNs | Threads | File descriptors | Memory | Takeover |\n");
         report += "|--:|--:|--:|--:|--:|\n";
